@@ -80,7 +80,7 @@ def command(hosts: bool, **options: Any) -> int:
     """Measure Django's cache calls and tasks per second; it needs the extra bench and Redis."""
     about = [
         "one thread calls the cache with values of 256 bytes (20 keys for get_many and set_many), and enqueues tasks",
-        "run: one worker with its defaults; run serially: one thread of ours, and RQ's non-forking SimpleWorker",
+        "run: one worker with its defaults; run serially: one process of ours, and RQ's non-forking SimpleWorker",
         f"the store is {'three hosts with TLS' if hosts else 'a kv-node'}",
     ]
     require("django_tasks_rq")
@@ -98,6 +98,6 @@ def command(hosts: bool, **options: Any) -> int:
             system = System("twisted_kv.django", servers, tree)
             clients = Clients(workspace, f"ours-{number}", tree.command(*python(APPLICATION, "clerk", address)))
             yield from cache_turns(system, clients)
-            yield from task_turns(system, clients, "threads-4", "threads-1")
+            yield from task_turns(system, clients, "processes-4", "processes-1")
 
     return run_by_turns("django", start, [RATE, CLIENTS_CPU, SERVERS_CPU], about, **options)

@@ -7,7 +7,7 @@ executes any code for telemetry.
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
 from inspect import iscoroutinefunction
@@ -63,6 +63,7 @@ class _Telemetry:
             raise ImportError("telemetry needs OpenTelemetry: pip install 'twisted-kv[telemetry]'") from None
         self.trace, self.propagate = trace, propagate
         self.records_keys = records_keys
+        self.tracers = tracers
         self.tracer = trace.get_tracer(SYSTEM, __version__, tracers)
         self.durations = metrics.get_meter(SYSTEM, __version__, meters).create_histogram(
             "db.client.operation.duration",
@@ -72,11 +73,11 @@ class _Telemetry:
         )
         self.replaced: list[tuple[_Method, Any]] = []
 
-    def note_error(self, span: Span, error: BaseException) -> dict[str, str]:
+    def note_error(self, span: Span, kind: str, message: object) -> dict[str, str]:
         """Mark a span as failed, and return the attributes of the error. Its message may contain a key."""
-        attributes = {"error.type": type(error).__name__}
+        attributes = {"error.type": kind}
         span.set_attributes(attributes)
-        span.set_status(self.trace.StatusCode.ERROR, str(error) if self.records_keys else None)
+        span.set_status(self.trace.StatusCode.ERROR, str(message) if self.records_keys else None)
         return attributes
 
     def use(self, span: Span) -> AbstractContextManager[object]:
@@ -89,8 +90,9 @@ class _Telemetry:
         try:
             with self.use(span):
                 yield span
-        except Exception as error:
-            self.note_error(span, error)
+        except BaseException as error:
+            if not isinstance(error, _CANCELLATIONS):
+                self.note_error(span, type(error).__name__, error)
             raise
         finally:
             span.end()
@@ -111,7 +113,7 @@ class _Call:
     def end(self, error: BaseException | None = None) -> None:
         """End the span, and record the duration. A cancellation is not an error."""
         if error is not None and not isinstance(error, _CANCELLATIONS):
-            self._attributes |= self._telemetry.note_error(self._span, error)
+            self._attributes |= self._telemetry.note_error(self._span, type(error).__name__, error)
         context = self._telemetry.trace.set_span_in_context(self._span)  # links an exemplar to the trace
         self._telemetry.durations.record(perf_counter() - self._began, self._attributes, context)
         self._span.end()
@@ -167,29 +169,53 @@ def uninstrument() -> None:
 @contextmanager
 def sending_task(queue: str, task: str) -> Iterator[dict[str, str]]:
     """Trace the enqueuing of a task. Yield the headers for its message, which are empty if telemetry is off."""
-    headers: dict[str, str] = {}
     if (telemetry := _active) is None:
-        yield headers
+        yield {}
         return
     with telemetry.task_span(f"send {queue}", telemetry.trace.SpanKind.PRODUCER, _of_task("send", queue, task)):
-        telemetry.propagate.inject(headers)
-        yield headers
-
-
-def running_task(queue: str, task: str, id: str, headers: Mapping[str, str]) -> AbstractContextManager[object]:
-    """Trace one attempt of a task, as a part of the trace in its message's headers."""
-    return nullcontext() if _active is None else _running_task(_active, queue, task, id, headers)
+        yield trace_headers()
 
 
 @contextmanager
-def _running_task(telemetry: _Telemetry, queue: str, task: str, id: str, headers: Mapping[str, str]) -> Iterator[None]:
-    token = context.attach(telemetry.propagate.extract(headers))  # also restores the sender's baggage
-    attributes = _of_task("process", queue, task) | {"messaging.message.id": id}
+def running_task(queue: str, task: str, id: str, headers: Mapping[str, str]) -> Iterator[Callable[[str, str], object]]:
+    """Trace one attempt of a task, as a part of the trace in its message's headers.
+
+    Yield a function that marks the attempt as failed, given the name of an exception class and a message.
+    """
+    if (telemetry := _active) is None:
+        yield lambda *_: None
+        return
+    kind, attributes = telemetry.trace.SpanKind.CONSUMER, _of_task("process", queue, task)
+    with (
+        continuing_trace(headers),
+        telemetry.task_span(f"process {queue}", kind, attributes | {"messaging.message.id": id}) as span,
+    ):
+        yield partial(telemetry.note_error, span)
+
+
+def trace_headers() -> dict[str, str]:
+    """Return the headers with which another process continues the current trace."""
+    headers: dict[str, str] = {}
+    if _active is not None:
+        _active.propagate.inject(headers)
+    return headers
+
+
+@contextmanager
+def continuing_trace(headers: Mapping[str, str]) -> Iterator[None]:
+    """Make the trace and the baggage in these headers the current ones."""
+    token = _active and context.attach(_active.propagate.extract(headers))
     try:
-        with telemetry.task_span(f"process {queue}", telemetry.trace.SpanKind.CONSUMER, attributes):
-            yield
+        yield
     finally:
-        context.detach(token)
+        if token:
+            context.detach(token)
+
+
+def flush() -> None:
+    """Export the waiting spans. A ``multiprocessing`` child must do so, as it skips the provider's exit handler."""
+    if _active is not None:
+        getattr(_active.tracers or _active.trace.get_tracer_provider(), "force_flush", lambda: None)()
 
 
 def _of_task(operation: str, queue: str, task: str) -> dict[str, str]:

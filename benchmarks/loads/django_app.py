@@ -4,11 +4,10 @@ Its arguments are ``redis URL`` for Django's Redis cache and django-tasks-rq. Fo
 ENDPOINT`` or ``clerk CREDENTIALS_FILE``.
 """
 
+import multiprocessing
 import sys
-import threading
 from functools import partial
 from importlib import import_module
-from itertools import count
 from typing import Any
 
 import django
@@ -37,21 +36,21 @@ def backend_settings(kind: str, address: str) -> dict[str, Any]:
     }
 
 
-def run_our_worker(threads: int, tasks: int) -> None:
+def run_our_worker(concurrency: int, tasks: int) -> None:
     """Run a worker until it has finished this many tasks."""
     from django.tasks import signals, task_backends
 
     from twisted_kv.django.worker import TaskWorker
 
     def on_finish(**_: object) -> None:
-        if next(left) == 0:
-            done.set()
+        finished.release()
 
-    left, done = count(tasks - 1, -1), threading.Event()
+    finished = multiprocessing.get_context("fork").Semaphore(0)  # the signal is sent in the task's process
     signals.task_finished.connect(on_finish)
     worker = TaskWorker(task_backends["default"], ["default"])
-    worker.start(threads)
-    done.wait()
+    worker.start(concurrency)
+    for _ in range(tasks):
+        finished.acquire()
     worker.stop()
     signals.task_finished.disconnect(on_finish)
 
@@ -79,7 +78,7 @@ def main(kind: str, address: str) -> None:
         "set_many": one_by_one(lambda _: cache.set_many(MANY, 3600)),
         "enqueue": one_by_one(nothing.enqueue),
     }
-    loads |= {f"threads-{threads}": partial(run_our_worker, threads) for threads in (1, 4)}
+    loads |= {f"processes-{count}": partial(run_our_worker, count) for count in (1, 4)}
     loads |= {name: partial(run_rq_worker, name) for name in ("Worker", "SimpleWorker")}
     serve(loads)
 

@@ -8,7 +8,9 @@ import pytest
 
 pytest.importorskip("django.tasks", reason="it needs Django 6")
 
+from django import db
 from django.tasks import task_backends
+from django.tasks.signals import task_enqueued
 
 from twisted_kv import OutcomeUnknown
 from twisted_kv.django import get_clerk
@@ -35,8 +37,8 @@ class Worker:
 
 @pytest.fixture
 def set_cron(app: str, change_settings):
-    def set_cron(cron: str) -> None:
-        schedules = {"report": {"TASK": "tests.django.shop.tasks.echo", "CRON": cron, "ARGS": [1]}}
+    def set_cron(cron: str | None) -> None:
+        schedules = {"report": {"TASK": "tests.django.shop.tasks.echo", "CRON": cron, "ARGS": [1]}} if cron else {}
         change_settings(
             TASKS={"default": {"BACKEND": "twisted_kv.django.TaskBackend", "OPTIONS": {"SCHEDULES": schedules}}}
         )
@@ -91,6 +93,61 @@ def test_a_fault_during_the_transaction_does_not_repeat_a_run(runs, monkeypatch,
     assert len(runs()) == 2
 
 
+def test_a_fast_clock_pauses_a_schedule_only_until_its_timer_expires(app: str, runs, caplog) -> None:
+    right = Worker("01T12:00")
+    Worker("20T12:00")
+    right.wake("03T03:00")
+    assert runs() == ["02T03:00"] and "ahead of this one" in caplog.text
+    timer = f"{app}/schedule-timer/report"
+    assert 15 * 3600 < get_clerk().entry(timer).ttl < 15.1 * 3600
+    get_clerk().delete(timer)
+    right.wake("03T03:01")
+    right.wake("04T03:00")
+    assert runs() == ["02T03:00", "04T03:00"]
+
+
+def test_a_worker_notices_that_its_clock_was_corrected(app: str, runs) -> None:
+    worker = Worker("20T12:00")
+    get_clerk().delete(f"{app}/schedule-timer/report")
+    worker.wake("01T12:00")
+    worker.wake("02T03:00")
+    assert runs() == ["02T03:00"]
+
+
+def test_a_schedule_that_is_put_back_has_missed_nothing(runs, set_cron) -> None:
+    Worker("01T12:00")
+    set_cron(None)
+    Worker("01T13:00")
+    set_cron("0 3 * * *")
+    Worker("02T12:00")
+    assert runs() == []
+    Worker("03T12:00")
+    assert runs() == ["03T03:00"]
+
+
+def test_a_worker_that_lacks_a_schedule_does_not_disturb_a_running_one(runs, set_cron) -> None:
+    new = Worker("01T12:00")
+    set_cron(None)
+    Worker("01T13:00")
+    new.wake("02T03:00")
+    assert runs() == ["02T03:00"]
+
+
+def test_a_receiver_gets_a_new_database_connection_and_delays_no_run(runs, monkeypatch) -> None:
+    def receive(**_) -> None:
+        events.append("received")
+        raise OSError("the connection is closed")
+
+    events, worker = [], Worker("01T12:00")
+    monkeypatch.setattr(db.connections["default"], "close_if_unusable_or_obsolete", lambda: events.append("checked"))
+    task_enqueued.connect(receive)
+    try:
+        worker.wake("02T03:00")
+    finally:
+        task_enqueued.disconnect(receive)
+    assert events == ["checked", "received", "checked"] and runs() == ["02T03:00"]
+
+
 def test_missed_runs_are_combined_into_one(runs) -> None:
     Worker("01T12:00")
     Worker("09T12:00").wake("09T13:00")
@@ -124,6 +181,10 @@ def test_the_first_run_of_a_changed_expression_is_made_up_for(runs, set_cron) ->
         ("30 2 * * *", "2026-10-25T00:00+02", "2026-10-25T02:30+02"),  # a repeated time runs in the first pass
         ("30 2 * * *", "2026-10-25T02:30+02", "2026-10-26T02:30+01"),
         ("30 2 * * *", "2026-10-25T02:10+01", "2026-10-26T02:30+01"),
+        ("0 30 2 * * *", "2026-10-25T02:30+02", "2026-10-26T02:30+01"),  # also with seconds
+        ("5,9 30 2 * * *", "2026-03-29T03:00:05+02", "2026-03-29T03:00:09+02"),
+        ("*/20 * * * * *", "2026-10-25T02:59:40+02", "2026-10-25T02:00+01"),
+        ("*/20 * * * * *", "2026-10-25T02:00:01+01", "2026-10-25T02:00:20+01"),
         ("30 * * * *", "2026-10-25T02:30+02", "2026-10-25T02:30+01"),  # an hourly task stays hourly
         ("30 * * * *", "2026-03-29T01:30+01", "2026-03-29T03:30+02"),
     ],

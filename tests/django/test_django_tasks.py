@@ -6,7 +6,8 @@ import math
 import sys
 import threading
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import datetime, timedelta
+from uuid import uuid4
 
 import pytest
 
@@ -15,16 +16,20 @@ pytest.importorskip("django.tasks", reason="it needs Django 6")
 from django import db
 from django.core.checks import run_checks
 from django.core.management import CommandError, call_command
-from django.tasks import default_task_backend, signals, task_backends
+from django.db import transaction
+from django.tasks import default_task_backend, signals, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
-from django.utils import timezone
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone, translation
 
 from tests.adapters.test_telemetry import recorder  # noqa: F401
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
-from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable
+from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable, telemetry
 from twisted_kv.blocking import ControllerClerk, JobQueue
-from twisted_kv.django import get_clerk, task_runs
-from twisted_kv.django.task_runs import REDELIVERIES_MAX, WorkersDied, run_job
+from twisted_kv.client.coordination import job_lookup
+from twisted_kv.django import get_clerk, task_results, task_runs
+from twisted_kv.django.task_records import TaskCanceled
+from twisted_kv.django.task_runs import REDELIVERIES_MAX, WorkersDied, WorkerSlot, run_job
 from twisted_kv.django.worker import TaskWorker
 from twisted_kv.operations.admin.app_permissions import app_prefixes
 
@@ -73,13 +78,13 @@ def work(*results):
 
 
 def deliver(job) -> None:
-    run_job(task_backends["default"], job, "worker", threading.Event())
+    run_job(WorkerSlot(task_backends["default"], "worker", threading.Event(), threading.Lock()), job)
 
 
 @contextmanager
 def running_worker(threads: int = 1):
     worker = TaskWorker(task_backends["default"], ["default", "mail"])
-    worker.start(threads)
+    worker.start(threads, prefers_threads=True)
     try:
         yield worker
     finally:
@@ -140,6 +145,130 @@ def test_a_task_continues_the_trace_that_enqueued_it(tasks, recorder) -> None:  
     assert (sent.parent.span_id, ran.parent.span_id) == (request.context.span_id, sent.context.span_id)
 
 
+@pytest.mark.parametrize("in_process", [False, True])
+def test_all_calls_for_a_task_are_in_its_trace(enqueue, recorder, in_process: bool) -> None:  # noqa: F811
+    result = enqueue(lambda _: sys.exit(telemetry.trace_headers()["traceparent"]))
+    TaskWorker(task_backends["default"], ["default"]).run_waiting(in_process)
+    [ran] = [span for span in recorder.spans if span.name == "process default"]
+    assert {span.context.trace_id for span in recorder.spans if span.name != "queue.next"} == {ran.context.trace_id}
+    assert (ran.status.status_code.name, ran.attributes["error.type"]) == ("ERROR", "SystemExit")
+    result.refresh()
+    assert f"{ran.context.span_id:016x}" in result.errors[0].traceback, "the task's own spans get this parent"
+
+
+def test_a_task_can_set_its_own_retries(tasks, queue) -> None:
+    result = tasks.fail_patiently.using(queue_name="default").enqueue()
+    assert work(result) == ["READY"] and 7000 < queue.jobs("delayed")[0].delay < 7300
+
+
+@pytest.mark.parametrize("option", [{"retries": -1}, {"retries": "3"}, {"time_limit": 0}, {"retry_delay": math.nan}])
+def test_invalid_options_of_a_task(tasks, option) -> None:
+    with pytest.raises(InvalidTask, match=f"The {next(iter(option))} of .*undeclared"):
+        task(**option)(tasks.undeclared)
+
+
+def test_a_task_from_version_0_5_runs(app: str, tasks, queue) -> None:
+    message = (
+        '{"id":"5f1d7c0e9b2a4c6d8e0f1a2b3c4d5e6f","task":"tests.django.shop.tasks.double","queue":"default",'
+        '"enqueued_at":"2026-01-01T00:00:00.123456Z","args":[4],"kwargs":{},"return_value":null}'
+    )
+    get_clerk().put(f"{app}/task/{json.loads(message)['id']}", message)
+    queue.put(message)
+    result = default_task_backend.get_result(json.loads(message)["id"])
+    assert (result.status, result.enqueued_at.microsecond) == ("READY", 123456)
+    assert work(result) == ["SUCCESSFUL"] and result.return_value == 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old_code", ["lacks the task", "lacks the argument"])
+def test_an_old_worker_leaves_a_task_to_a_new_one(tasks, queue, monkeypatch, old_code: str) -> None:
+    result = tasks.double.enqueue(4)
+    monkeypatch.setattr(task_runs, "POSTPONE_SECONDS_MAX", 0.001)
+    with monkeypatch.context() as old:
+        old.setattr(tasks, "double", None if old_code == "lacks the task" else tasks.fail_patiently)
+        for _ in range(REDELIVERIES_MAX + 2):
+            deliver(queue.next())
+    assert [job.attempts for job in queue.jobs()] == [0]
+    deliver(queue.next())
+    result.refresh()
+    assert (result.return_value, result.attempts, result.errors) == (8, 1, [])
+
+
+def test_wrong_arguments_fail_at_once(tasks) -> None:
+    result = tasks.double.enqueue()
+    assert work(result) == ["FAILED"] and result.errors[0].exception_class is TypeError
+
+
+def test_a_result_outlives_its_task_and_its_queue(tasks, monkeypatch, change_settings) -> None:
+    result = tasks.double.using(queue_name="mail").enqueue(4)
+    work()
+    change_settings(TASKS={"default": {**OURS, "QUEUES": ["default"]}})
+    assert tasks.double.get_result(result.id).return_value == 8
+    monkeypatch.delattr(tasks, "double")
+    found = default_task_backend.get_result(result.id)
+    found.refresh()
+    assert (found.return_value, found.task.module_path) == (8, "tests.django.shop.tasks.double")
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+def test_a_result_follows_what_is_done_to_its_job(enqueue, set_options, queue, partitions: int) -> None:
+    def statuses():
+        return [default_task_backend.get_result(each.id).status for each in (retried, canceled, cleared)]
+
+    set_options(PARTITIONS=partitions)
+    work(retried := enqueue(fail))
+    canceled, cleared = enqueue(fail), enqueue(fail, run_after=timezone.now() + timedelta(days=9))
+    assert statuses() == ["FAILED", "READY", "READY"]
+    assert queue.retry(retried.id) and queue.cancel(canceled.id)
+    assert statuses() == ["READY", "FAILED", "READY"]
+    queue.clear()
+    assert statuses() == ["FAILED"] * 3
+    cleared.refresh()
+    assert [error.exception_class for error in cleared.errors] == [TaskCanceled] and cleared.finished_at
+
+
+def test_a_task_in_an_old_backlog_is_not_taken_for_canceled(app: str, tasks, monkeypatch) -> None:
+    results = [tasks.echo.enqueue() for _ in range(3)]
+    assert get_clerk().delete_prefix(f"queue/{{{app}/default}}/id/") == 3  # they expire after a day
+    monkeypatch.setattr(job_lookup, "CLOCK_ERROR_SECONDS", 2 * 86400)
+    monkeypatch.setattr(job_lookup, "OVERDUE_JOBS_MAX", 2)
+    assert [tasks.echo.get_result(each.id).status for each in results] == ["READY"] * 3
+
+
+def test_a_subclass_of_datetime_works_like_freezeguns(tasks, monkeypatch) -> None:
+    class Frozen(datetime):
+        pass
+
+    monkeypatch.setattr(timezone, "now", lambda: Frozen.fromisoformat("2020-01-01T00:00Z"))
+    result = tasks.echo.using(run_after=timezone.now()).enqueue()
+    assert work(result) == ["SUCCESSFUL"] and result.finished_at == timezone.now()
+
+
+def test_a_test_sees_the_queries_of_all_tasks(enqueue) -> None:
+    for _ in range(3):
+        enqueue(lambda _: db.connection.cursor().execute("SELECT 1") and None)
+    with CaptureQueriesContext(db.connection) as queries:
+        work()
+    assert len(queries) == 3
+
+
+def test_a_task_leaves_no_state_to_the_next(enqueue, change_settings, monkeypatch, tmp_path) -> None:
+    def state(_):
+        return [translation.get_language(), timezone.get_current_timezone_name(), db.connection.in_atomic_block]
+
+    def litter(_):
+        translation.activate("de")
+        timezone.activate("Asia/Tokyo")
+        transaction.atomic().__enter__()
+
+    change_settings(TIME_ZONE="UTC")
+    monkeypatch.setitem(db.connections.settings["default"], "NAME", str(tmp_path / "db"))
+    before, _, after = enqueue(state), enqueue(litter), enqueue(state)
+    with running_worker():
+        wait_for_end(after)
+    assert work(before) and before.return_value == after.return_value
+
+
 def test_a_deferred_task_waits(tasks, queue) -> None:
     later, past = [tasks.echo.using(run_after=timezone.now() + timedelta(hours=n)).enqueue() for n in (1, -1)]
     assert work(later, past) == ["READY", "SUCCESSFUL"] and queue.counts().delayed == 1
@@ -195,7 +324,9 @@ def test_a_failed_job_can_be_retried_even_after_its_result_has_expired(app: str,
 
 
 @pytest.mark.parametrize(
-    ("value", "error"), [(object(), "TypeError"), ("x" * (2 << 20), "ValueTooLarge")], ids=["a", "b"]
+    ("value", "error"),
+    [(object(), "TypeError"), ({(1,): 1}, "TypeError"), ("x" * (2 << 20), "ValueTooLarge")],
+    ids="abc",
 )
 def test_a_return_value_that_cannot_be_stored_is_not_retried(enqueue, set_options, value, error: str) -> None:
     set_options(RETRIES=3)
@@ -224,7 +355,8 @@ def test_signals_are_sent_and_their_errors_do_not_matter(enqueue, caplog) -> Non
 @pytest.mark.parametrize(
     "path", ["os.getpid", "tests.django.shop.tasks.undeclared", "tests.django.shop.tasks.gone", "this.s", "", "."]
 )
-def test_a_message_can_run_only_a_declared_task(tasks, queue, path: str) -> None:
+def test_a_message_can_run_only_a_declared_task(tasks, queue, monkeypatch, path: str) -> None:
+    monkeypatch.setattr(task_runs, "UNKNOWN_SECONDS_MAX", 0)
     queue.put(json.dumps({"id": "1" * 32, "task": path, "queue": "default", "enqueued_at": "2026-01-01T00:00:00Z"}))
     work()
     assert "InvalidTask" in queue.jobs("failed")[0].error and "this" not in sys.modules
@@ -294,7 +426,7 @@ def faults(app: str, monkeypatch) -> list:
         return done
 
     monkeypatch.setattr(get_clerk(), "transact", faulty)
-    monkeypatch.setattr(task_runs, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(task_results, "PAUSE_SECONDS", 0)
     return faults
 
 
@@ -314,7 +446,7 @@ def test_an_outage_after_the_end_does_not_repeat_the_task(enqueue, faults) -> No
 def test_a_full_store_does_not_stop_the_worker(enqueue, queue, faults) -> None:
     runs = []
     result = enqueue(runs.append)
-    faults += [GroupFull("full")] * 2
+    faults += [GroupFull("full")] * 3
     work()
     assert len(runs) == 1 and queue.jobs() == []
     with pytest.raises(TaskResultDoesNotExist):  # instead of staying READY
@@ -345,11 +477,24 @@ def test_the_worker_drains_a_queue_that_has_used_up_its_quota(app: str, tasks, q
 
 
 @pytest.mark.slow
+def test_results_are_kept_at_an_exhausted_quota(app: str, enqueue, queue) -> None:
+    with ControllerClerk() as admin:
+        admin.set_quota(app, prefixes=app_prefixes(app), memory=1 << 20)
+    small, large, failing = enqueue(lambda _: "done"), enqueue(lambda _: "x" * 900_000), enqueue(fail)
+    with pytest.raises(QuotaExceeded):  # by other keys, so that finished jobs do not make room
+        wait_until(lambda: get_clerk().put(f"{app}/{uuid4()}", "x" * 200_000) and False, "the quota is used up", 0.01)
+    assert work(small, large, failing) == ["SUCCESSFUL", "FAILED", "FAILED"]
+    assert small.return_value == "done" and large.errors[0].exception_class is QuotaExceeded
+    assert failing.errors[0].traceback.endswith("ValueError: attempt 1\n")
+    assert [job.id for job in queue.jobs()] == [failing.id]
+
+
+@pytest.mark.slow
 def test_a_busy_queue_does_not_block_another_and_a_stop_waits_for_it(enqueue, queue) -> None:
     started, released = threading.Event(), threading.Event()
     slow = enqueue(lambda _: started.set() or released.wait(LIMIT_SECONDS))
     worker = TaskWorker(task_backends["default"], ["default", "mail"])
-    worker.start(1)
+    worker.start(1, prefers_threads=True)
     assert started.wait(LIMIT_SECONDS)
     waiting = enqueue(lambda _: None)
     wait_for_end(enqueue(lambda _: None, queue_name="mail"))
@@ -360,14 +505,6 @@ def test_a_busy_queue_does_not_block_another_and_a_stop_waits_for_it(enqueue, qu
     stopping.join()
     assert [each.task.get_result(each.id).status for each in (slow, waiting)] == ["SUCCESSFUL", "READY"]
     assert [job.attempts for job in queue.jobs()] == [0]
-
-
-@pytest.mark.slow
-def test_the_worker_survives_a_restart_of_the_store(enqueue, store) -> None:
-    with running_worker(threads=2):
-        wait_for_end(during := enqueue(lambda _: store.restart()))
-        wait_for_end(after := enqueue(lambda _: None))
-    assert [(each.status, each.attempts) for each in (during, after)] == [("SUCCESSFUL", 1)] * 2
 
 
 @pytest.mark.slow

@@ -95,7 +95,13 @@ def test_the_site_and_its_worker_run(project: Path, real_servers: RealServers) -
     real_servers.kill("worker", signum=signal.SIGINT)
     assert (answer["number"], worker.returncode, real_servers.log("worker").count(line)) == (1, 0, 1)
     with Clerk() as clerk:
-        assert {key.split("/")[1] for key in clerk.keys("shop/")} == {"cache", "session", "task", "schedule"}
+        assert {key.split("/")[1] for key in clerk.keys("shop/")} == {
+            "cache",
+            "session",
+            "task",
+            "schedule",
+            "schedule-timer",
+        }
 
 
 def test_one_signal_waits_for_the_task_and_a_second_does_not(project: Path, real_servers: RealServers) -> None:

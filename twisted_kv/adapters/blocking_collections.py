@@ -16,9 +16,9 @@ from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
-from twisted_kv.client.coordination import job_queue, live_dict
+from twisted_kv.client.coordination import job_lookup, job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import JobLoop
-from twisted_kv.client.coordination.stored_jobs import describe_error
+from twisted_kv.client.coordination.stored_jobs import StoredJob, describe_error
 from twisted_kv.errors import KVError, OutcomeUnknown
 
 P = ParamSpec("P")
@@ -216,6 +216,10 @@ class JobQueue(Iterator[Job[V, W]]):
         future = self._background._start(partial(self._take, wait, found))
         future.add_done_callback(lambda done: self._return_unused(found) if done.cancelled() else None)
         return future
+
+    def find(self, id: str) -> StoredJob | None:
+        """Return the job with this ID and its value as stored, or None. For the Django backend."""
+        return self._background._call(lambda client: job_lookup.find_job(self._make(client), id))
 
     def exchange(self, done: Iterable[Job[V, W]], count: int) -> tuple[list[Job[V, W]], dict[Job[V, W], KVError]]:
         """Finish the jobs in ``done`` and claim up to ``count`` waiting jobs, usually in one request.

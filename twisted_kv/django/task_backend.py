@@ -2,11 +2,11 @@
 
 A task is a job in a queue, and a result key. They are usually in different groups, so they are written concurrently
 instead of in a transaction, which would need a two-phase commit. The job alone is enough to run the task.
+
+Commands and the console change only the job, so a reader of an unsuccessful result also looks at the job.
 """
 
 import re
-import secrets
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
@@ -18,16 +18,16 @@ from django.tasks import DEFAULT_TASK_BACKEND_ALIAS
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
-from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
+from msgspec.structs import replace
 
-from twisted_kv.blocking import Conflict, JobQueue, KVError
+from twisted_kv.blocking import Conflict, Is, JobQueue, KVError, Put, StoredJob
 from twisted_kv.django.apps import TwistedKVConfig, errors_from
 from twisted_kv.django.cache import as_ttl
 from twisted_kv.django.connection import get_clerk, log, parse_settings, store_settings
-from twisted_kv.django.task_options import CronSchedule, TaskOptions
-from twisted_kv.django.task_records import TaskRecord, declared_task
+from twisted_kv.django.task_options import CronSchedule, TaskOptions, TaskWithOptions
+from twisted_kv.django.task_records import TaskRecord, declared_task, with_spare_room
 from twisted_kv.telemetry import sending_task
 
 UNFINISHED_SECONDS: Final = 7 * 86400.0
@@ -42,6 +42,7 @@ class TaskBackend(BaseTaskBackend):
     It supports deferred tasks, async tasks and results, but not priorities, because a queue is first in, first out.
     """
 
+    task_class = TaskWithOptions
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -68,8 +69,9 @@ class TaskBackend(BaseTaskBackend):
                 can find the result before its job and conclude that the task was canceled.
         """
         clerk, message, key = get_clerk(), record.encode(), self.result_key(record.id)
-        delay = 0.0 if record.run_after is None else as_ttl(record.run_after.timestamp() - time.time())
-        put_result = partial(clerk.futures.put, key, message, ttl=self.result_ttl(record, delay), if_revision=0)
+        delay = as_ttl(record.seconds_until_due())
+        ttl = self.result_ttl(record, delay)
+        put_result = partial(clerk.futures.put, key, with_spare_room(message), ttl=ttl, if_revision=0)
         result_stored = put_result() if is_new else None
         try:
             self.job_queue(record.queue).put(message, delay=delay, id=record.id)
@@ -87,11 +89,29 @@ class TaskBackend(BaseTaskBackend):
             log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, error.text)
 
     def get_result(self, result_id: str) -> Any:
-        is_valid = _RESULT_ID.fullmatch(str(result_id))
-        if not is_valid or (stored := get_clerk().get(self.result_key(result_id), None)) is None:
+        if (record := self.find_record(result_id)) is None:
             raise TaskResultDoesNotExist(result_id)
+        return record.to_result(record.describe_task(self.alias), self.alias)
+
+    def find_record(self, result_id: str) -> TaskRecord | None:
+        """Return a task's record with the status that its job implies, or None if it has no result."""
+        clerk, key = get_clerk(), self.result_key(str(result_id))
+        if not _RESULT_ID.fullmatch(str(result_id)) or (stored := clerk.get(key, None)) is None:
+            return None
         record = TaskRecord.decode(stored)
-        return record.to_result(record.find_task(self.alias), self.alias)
+        if record.status == "SUCCESSFUL" or record.job_id is None:
+            return record
+        with suppress(KVError):  # the stored record is the best that is known
+            if (job := self.job_queue(record.queue).find(record.job_id)) is not None:
+                return _with_state_of(job, record)
+            if record.status == "FAILED":
+                return record
+            # A worker stores the result before it removes the job, so an unchanged result means a canceled job.
+            if (current := clerk.get(key, None)) != stored:
+                return None if current is None else TaskRecord.decode(current)
+            record = record.after_cancel()
+            clerk.transact([Is(key, value=stored)], [Put(key, record.encode(), self.result_ttl(record))])
+        return record
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
         subject = f"TASKS[{self.alias!r}]"
@@ -107,16 +127,7 @@ class TaskBackend(BaseTaskBackend):
         """Validate a task, and yield its message for the block to store. Periodic tasks are created here too."""
         self.validate_task(task)
         with sending_task(task.queue_name, task.module_path) as headers:
-            yield TaskRecord(
-                id=secrets.token_hex(16),
-                task=task.module_path,
-                queue=task.queue_name,
-                enqueued_at=timezone.now(),
-                args=normalize_json(args),
-                kwargs=normalize_json(kwargs),
-                run_after=task.run_after,
-                headers=headers,
-            )
+            yield TaskRecord.of_call(task, normalize_json(args), normalize_json(kwargs), headers)
 
     def announce(self, record: TaskRecord, task: Any) -> Any:
         """Send the ``task_enqueued`` signal, and return the TaskResult."""
@@ -163,3 +174,10 @@ class TaskBackend(BaseTaskBackend):
             normalize_json([schedule.args, schedule.kwargs])
         except (ImportError, InvalidTask, TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"The schedule {name!r} is invalid: {error}") from None
+
+
+def _with_state_of(job: StoredJob, record: TaskRecord) -> TaskRecord:
+    """Correct a record's status after its job was retried, or has lost its worker."""
+    if job.state in ("waiting", "delayed"):
+        return replace(record, status="READY", finished_at=None)
+    return record

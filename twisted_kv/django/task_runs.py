@@ -1,185 +1,215 @@
-"""Runs the task in one job, and records the outcome: first in the result key, then in the queue.
+"""Decides what to do with a job, and records its task's outcome: first in the result key, then in the queue.
 
-If the worker dies between these two writes, the next worker finds the successful result and only removes the job. A
-successful result is never changed, so a worker that was presumed dead cannot overwrite it either.
+If the worker dies between these two writes, the next worker finds the successful result and only removes the job.
 """
 
+import json
 import threading
+import time
 from collections.abc import Callable
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
-from django.tasks import TaskContext
 from django.tasks.exceptions import InvalidTask
-from django.tasks.signals import task_finished, task_started
-from django.utils import timezone
-from django.utils.json import normalize_json
+from msgspec.structs import replace
+from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.blocking import Delete, Get, GroupFull, Is, Job, KVError, OutcomeUnknown, Put, ValueTooLarge
-from twisted_kv.django.connection import get_clerk, log
+from twisted_kv.blocking import GroupFull, Job, KVError, ValueTooLarge
+from twisted_kv.django.connection import log
+from twisted_kv.django.task_attempts import AttemptOutcome, like_a_request, report_error, run_attempt
 from twisted_kv.django.task_backend import TaskBackend
-from twisted_kv.django.task_records import TaskRecord
+from twisted_kv.django.task_processes import TaskCrashed, TaskProcess, TimeLimitExceeded
+from twisted_kv.django.task_records import TaskRecord, class_path
+from twisted_kv.django.task_results import ResultKey, is_outage
 from twisted_kv.telemetry import running_task
 
 REDELIVERIES_MAX: Final = 5
-"""The number of deliveries beyond a task's retries. It stops a task that kills every worker."""
+"""The number of deliveries beyond a task's retries, for attempts whose process or worker has died."""
 RETRY_DELAY_MAX: Final = 3600.0
 """The retry delay stops doubling at this value."""
-PAUSE_SECONDS: Final = 1.0
-"""The pause before retrying a request that the store did not execute."""
+UNKNOWN_SECONDS_MAX: Final = 86400.0
+"""A task fails if workers have been leaving it to others for this long."""
+POSTPONE_SECONDS_MIN: Final = 1.0
+POSTPONE_SECONDS_MAX: Final = 60.0
 
 
 class WorkersDied(Exception):
     """The error in the result of a task whose workers kept dying or losing their connection."""
 
 
-class TaskRun:
-    """One delivery of a job to this worker.
+class WorkerSlot(NamedTuple):
+    """What one thread of a worker needs to run tasks.
 
-    Args:
-        stopping: set when the worker must stop, and so must no longer wait for the end of an outage.
-
-    Raises:
-        InvalidTask: the job's value is not a task.
+    Attributes:
+        stopping: set when the worker must stop.
+        suspects: a lock that the worker's threads share. It is held while a task runs that may have killed a worker.
+        process: the thread's task process, or None to run every task in the thread, without a time limit.
+        prefers_thread: whether the process is used only for tasks with a time limit, or that may crash.
     """
 
-    def __init__(self, backend: TaskBackend, job: Job, worker_id: str, stopping: threading.Event) -> None:
-        self._backend = backend
+    backend: TaskBackend
+    worker_id: str
+    stopping: threading.Event
+    suspects: threading.Lock
+    process: TaskProcess | None = None
+    prefers_thread: bool = False
+
+
+class TaskRun:
+    """One delivery of a job to this worker. Raises InvalidTask if the job's value is not a task."""
+
+    def __init__(self, slot: WorkerSlot, job: Job) -> None:
+        self._slot = slot
         self._job = job
-        self._worker_id = worker_id
-        self._stopping = stopping
-        self._record = TaskRecord.decode(job.value)
-        self._key = backend.result_key(self._record.id)
-        self._stored: str | bytes | None = job.value  # the expected value of the result key
-        self._task: Any = None
+        self._alias = slot.backend.alias
+        self._options = slot.backend.parsed_options
+        self._result = ResultKey(slot.backend, job.value, slot.stopping)
+        self._is_started = False
+        self._settle: Callable[[], None] | None = None  # finishes, retries or fails the job, once that is decided
 
     def run(self) -> None:
         """Run the task, and finish, retry or fail its job. Raises KVError if the outcome could not be stored."""
-        job = self._job
-        try:
-            self._update(lambda record: record.after_start(self._worker_id, timezone.now()))
-        except KVError as error:
-            if _is_outage(error):  # perhaps of only one group, so try other jobs, without using up this one's attempts
-                job.call(job.wrapped.return_unused)
-            raise
-        if self._record.status == "SUCCESSFUL":
-            job.finish()
-        else:
-            self._attempt()
-
-    def _attempt(self) -> None:
-        retries = self._backend.parsed_options.retries
-        may_retry = self._job.attempt <= retries
-        try:
-            self._task = self._record.find_task(self._backend.alias)
-            if self._job.attempt > 1 + retries + REDELIVERIES_MAX:
-                raise WorkersDied(f"The task was delivered {self._job.attempt - 1} times without finishing.")
-            returned = call_task(self._task, self._send(task_started), self._record)
-            may_retry = False  # the work is done, even if the return value cannot be stored
-            value = normalize_json(returned)
-        except BaseException as error:
-            if isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread():
-                raise
-            self._on_error(error, may_retry)
-            return
-        try:
-            self._update(lambda record: record.after_success(value, timezone.now()))
-        except ValueTooLarge as error:
-            self._on_error(error, will_retry=False)
-            return
-        self._send(task_finished)
-        self._job.finish()
-
-    def _on_error(self, error: BaseException, will_retry: bool) -> None:
-        """Record a failed attempt. This must run in the ``except`` block, where Django's log finds the exception."""
-        job, record, first_delay = self._job, self._record, self._backend.parsed_options.retry_delay
-        if job.is_lost:  # another worker may have started it, so this attempt must not end the task
-            log.warning("Task %s (%s) failed after its job was lost.", record.id, record.task, exc_info=error)
-            job.give_back()
-            return
-        delay = min(first_delay * 2 ** min(job.attempt - 1, 30), max(first_delay, RETRY_DELAY_MAX))
-        self._update(lambda record: record.after_error(error, timezone.now(), will_retry), delay)
-        if self._record.status == "SUCCESSFUL":  # an earlier attempt was still running
-            job.finish()
-        elif will_retry:
-            log.warning("Task %s (%s) will be retried in %g s.", record.id, record.task, delay, exc_info=error)
-            job.give_back(delay=delay, error=error)
-        else:
-            if self._task is None:
-                log.error("Task %s (%s) cannot be run.", record.id, record.task, exc_info=error)
-            else:
-                self._send(task_finished)
-            job.fail(error)
-
-    def _send(self, signal: Any) -> Any:
-        """Send a signal and return its TaskResult. A receiver's exception is logged, and does not affect the task."""
-        result = self._record.to_result(self._task, self._backend.alias)
-        signal.send_robust(type(self._backend), task_result=result)
-        return result
-
-    def _update(self, change: Callable[[TaskRecord], TaskRecord], delay: float = 0.0) -> None:
-        """Change the result key by compare-and-swap, which usually takes one request.
-
-        If the store has no space for the result, the task continues without it, so that workers can drain the queue.
-        A finished task's outdated result is then deleted. Only a return value that is too large is an error.
-        """
-        while self._record.status != "SUCCESSFUL":
-            changed = change(self._record)
-            encoded = changed.encode()
+        job, record = self._job, self._result.record
+        with running_task(record.queue, record.task, record.id, record.headers) as self._note_error:
             try:
-                found = self._swap(encoded, self._backend.result_ttl(changed, delay), changed.status != "RUNNING")
-            except (GroupFull, ValueTooLarge) as error:
-                if isinstance(error, ValueTooLarge) and changed.return_value is not None:
-                    raise
-                log.warning("The result of task %s was not updated: %s", changed.id, error.text)
-                self._record = changed
-                if changed.finished_at is not None and self._stored is not None:
-                    get_clerk().transact([Is(self._key, value=self._stored)], [Delete(self._key)])
-                return
-            self._stored = found
-            if found == encoded:
-                self._record = changed
-                return
-            if found is not None:
-                self._record = TaskRecord.decode(found)
-
-    def _swap(self, encoded: str, ttl: float, waits: bool) -> str | bytes | None:
-        """Write the result key if it has the expected value, and return its value afterward.
-
-        With ``waits``, keep trying during an outage, because giving up would make the task run again.
-        """
-        key = self._key
-        unchanged = Is(key, exists=False) if self._stored is None else Is(key, value=self._stored)
-        while True:
-            try:
-                done = get_clerk().transact([unchanged], [Put(key, encoded, ttl)], [Get(key)])
-                return encoded if done else done.results[0] and done.results[0].value
+                self._dispatch(record)
             except KVError as error:
-                if not (waits and _is_outage(error)) or self._stopping.is_set():
-                    raise
-                log.warning("Waiting to store the result of task %s: %s", self._record.id, error.text)
-                self._stopping.wait(PAUSE_SECONDS)
+                # Perhaps only one group is down, so try other jobs, without using up this one's attempts.
+                if is_outage(error) and not self._is_started:
+                    job.call(job.wrapped.return_unused)
+                raise
+            (self._settle or job.finish)()
+
+    def _dispatch(self, record: TaskRecord) -> None:
+        try:
+            task = record.find_task(self._alias)
+            record.check_arguments(task)
+        except (Exception, SystemExit) as error:
+            self._leave_to_others(error)
+            return
+        self._options = self._options.of_task(task)
+        # A worker that dies takes all its tasks with it. Those that this has happened to again run one at a time, so
+        # that only the guilty one uses up its deliveries.
+        if self._job.attempt <= 2 or self._result.read().status != "RUNNING":
+            self._attempt(is_suspect=False)
+        elif self._slot.suspects.acquire(blocking=False):
+            try:
+                self._attempt(is_suspect=True)
+            finally:
+                self._slot.suspects.release()
+        else:
+            self._postpone(POSTPONE_SECONDS_MIN)
+
+    def _leave_to_others(self, error: BaseException) -> None:
+        """Handle a task that this worker's code cannot run. During a deployment, a newer or older worker can."""
+        now = time.time()
+        if (record := self._result.read()).unknown_since is None:
+            log.warning("Task %s (%s) is left to a worker with other code: %r", record.id, record.task, error)
+            self._result.update(lambda record: replace(record, unknown_since=record.unknown_since or now))
+        waited = now - (self._result.record.unknown_since or now)
+        if self._result.record.status == "SUCCESSFUL":
+            return
+        if waited < UNKNOWN_SECONDS_MAX:
+            self._postpone(min(max(waited / 4, POSTPONE_SECONDS_MIN), POSTPONE_SECONDS_MAX))
+        else:
+            self._report_here(error, is_final=True)
+
+    def _postpone(self, delay: float) -> None:
+        """Decide to requeue the job without using up an attempt."""
+        job, claim = self._job, self._job.wrapped.claim
+        job.call(lambda: ensureDeferred(claim.execute(claim.steps_to_return())))
+        self._settle = partial(job.give_back, delay=delay)
+
+    def _attempt(self, is_suspect: bool) -> None:
+        job, limit, process = self._job, self._options.time_limit, self._slot.process
+        if job.attempt > self._deliveries_max:
+            if self._result.read().status != "SUCCESSFUL":
+                error = WorkersDied(f"The task was delivered {job.attempt - 1} times without finishing.")
+                self._report_here(error, is_final=True)
+            return
+        has_crashed = any(path == class_path(TaskCrashed) for path, _ in self._result.record.errors)
+        if self._slot.prefers_thread and not (limit or is_suspect or has_crashed):
+            process = None
+        try:
+            if process is not None:
+                process.prepare()
+        except OSError as error:
+            log.error("Cannot start a process for task %s: %s", self._result.record.id, error)
+            self._postpone(POSTPONE_SECONDS_MIN)
+            self._slot.stopping.wait(POSTPONE_SECONDS_MIN)
+            return
+        self._result.update(lambda record: record.after_start(self._slot.worker_id, job.id))
+        if self._result.record.status == "SUCCESSFUL":
+            return
+        self._is_started = True
+        if process is None:
+            run_attempt(self._alias, self._result.record, self._report)
+            return
+        try:
+            process.run(self._alias, self._result.record, self._report, limit)
+        except (TaskCrashed, TimeLimitExceeded) as error:
+            if self._settle is None:
+                self._report_here(error, is_final=False)
+            else:
+                log.error("After the end of task %s: %s", self._result.record.id, error)
+
+    @property
+    def _deliveries_max(self) -> int:
+        return 1 + self._options.retries + REDELIVERIES_MAX
+
+    def _report_here(self, error: BaseException, is_final: bool) -> None:
+        """Report an error that no task process can report."""
+        with like_a_request():
+            try:
+                raise error
+            except BaseException:
+                report_error(self._alias, self._report, error, is_final)
+
+    def _report(self, outcome: AttemptOutcome) -> TaskRecord:
+        """Store an attempt's outcome, and decide what happens to the job."""
+        if outcome.returned is None:
+            self._store_error(outcome)
+        else:
+            self._store_success(json.loads(outcome.returned))
+        if self._result.record.status == "SUCCESSFUL":  # perhaps by an earlier attempt that was still running
+            self._settle = self._job.finish
+        return self._result.record
+
+    def _store_success(self, value: Any) -> None:
+        try:
+            self._result.update(lambda record: record.after_success(value))
+        except (GroupFull, ValueTooLarge) as error:
+            log.error("The return value of task %s was not stored: %s", self._result.record.id, error.text)
+            self._store_error(AttemptOutcome.of_error(error.with_traceback(None), is_final=True))
+            if isinstance(error, GroupFull):  # the work is done, and a failed job would keep its memory
+                self._settle = self._job.finish
+
+    def _store_error(self, outcome: AttemptOutcome) -> None:
+        job, first_delay, (path, _) = self._job, self._options.retry_delay, outcome.error
+        self._note_error(path.rpartition(".")[2], outcome.summary.text)
+        if job.is_lost:  # another worker may have started it, so this attempt must not end the task
+            self._settle = job.give_back
+            return
+        # The system may have killed an innocent process, so a crash counts like the death of a worker.
+        attempts_max = self._deliveries_max if path == class_path(TaskCrashed) else 1 + self._options.retries
+        will_retry = job.attempt < attempts_max and not outcome.is_final
+        delay = min(first_delay * 2 ** min(job.attempt - 1, 30), max(first_delay, RETRY_DELAY_MAX))
+        self._result.update(lambda record: record.after_error(outcome.error, will_retry), delay)
+        summary: Any = outcome.summary
+        self._settle = partial(job.give_back, delay=delay, error=summary) if will_retry else partial(job.fail, summary)
 
 
-def _is_outage(error: KVError) -> bool:
-    return isinstance(error, OutcomeUnknown) or (error.retryable and not isinstance(error, GroupFull))
-
-
-def call_task(task: Any, result: Any, record: TaskRecord) -> Any:
-    """Call a task's function. Every task runs here, as a part of the trace in its message's headers."""
-    context = [TaskContext(task_result=result)] if task.takes_context else []
-    with running_task(record.queue, record.task, record.id, record.headers):
-        return task.call(*context, *result.args, **result.kwargs)
-
-
-def run_job(backend: TaskBackend, job: Job, worker_id: str, stopping: threading.Event) -> None:
+def run_job(slot: WorkerSlot, job: Job) -> None:
     """Run the task in a job. After an error outside the task, log it and requeue the job with a delay."""
     try:
-        with job:
-            try:
-                TaskRun(backend, job, worker_id, stopping).run()
-            except InvalidTask as error:
-                log.error("Job %s cannot be run: %s", job.id, error)
-                job.fail(error)
+        try:
+            TaskRun(slot, job).run()
+        except InvalidTask as error:
+            log.error("Job %s cannot be run: %s", job.id, error)
+            job.fail(error)
+        except BaseException:
+            with job:
+                raise
     except KVError as error:
         log.warning("Job %s may be delivered again: %s", job.id, error.text)
     except Exception:

@@ -1,6 +1,7 @@
 """The worker behind ``manage.py kvworker``. Each queue has its own threads, so a busy queue cannot starve another.
 
-A thread takes a job only when it is idle, so a slow task never delays a job that another worker could run.
+A thread takes a job only when it is idle, so a slow task never delays a job that another worker could run. It then has
+its own child process run the task (task_processes).
 """
 
 import os
@@ -8,18 +9,18 @@ import platform
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final
 
 from django import db
-from django.core.cache import close_caches
 
-from twisted_kv.blocking import Closed, Job, JobQueue, KVError
+from twisted_kv.blocking import Closed, JobQueue, KVError
 from twisted_kv.django.connection import log
 from twisted_kv.django.schedules import Scheduler
 from twisted_kv.django.task_backend import TaskBackend
-from twisted_kv.django.task_runs import run_job
+from twisted_kv.django.task_processes import ProcessLauncher, TaskProcess
+from twisted_kv.django.task_runs import WorkerSlot, run_job
 
 REFUSAL_SECONDS: Final = 3.0
 """A thread waits this long after the store has rejected its request for a job, for example for a missing permission."""
@@ -30,18 +31,31 @@ class TaskWorker:
 
     def __init__(self, backend: TaskBackend, queues: Sequence[str]) -> None:
         self._backend = backend
-        self._queues = {name: backend.job_queue(name) for name in queues}
-        self._id = f"{platform.node()}:{os.getpid()}"
+        self._queues = queues
         self._stopping = threading.Event()
+        self._slot = WorkerSlot(backend, f"{platform.node()}:{os.getpid()}", self._stopping, threading.Lock())
         self._stopped: Future[Any] = Future()  # unlike an Event, it can be waited for together with a job
         self._threads: list[threading.Thread] = []
+        self._launcher: ProcessLauncher | None = None
 
-    def start(self, threads: int) -> None:
-        """Start the scheduler, and this many threads for each queue."""
-        self._start_thread("scheduler", partial(Scheduler(self._backend).run, self._stopping))
-        for name in self._queues:
-            for number in range(1, threads + 1):
-                self._start_thread(f"{name}-{number}", partial(self._serve, name))
+    def start(self, concurrency: int, prefers_threads: bool = False) -> None:
+        """Start the scheduler, and run this many tasks of each queue at a time."""
+        scheduler = Scheduler(self._backend)
+        self._launcher = launcher = ProcessLauncher()
+        try:
+            queues = {name: self._backend.job_queue(name) for name in self._queues}
+            self._start_thread("scheduler", partial(scheduler.run, self._stopping))
+            for name, queue in queues.items():
+                for number in range(1, concurrency + 1):
+                    self._start_thread(f"{name}-{number}", partial(self._serve, name, queue, launcher, prefers_threads))
+        except BaseException:
+            self.stop()
+            raise
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the worker can no longer start processes."""
+        return self._launcher is not None and not self._launcher.is_alive
 
     def stop(self) -> None:
         """Stop taking jobs, and wait for the running tasks."""
@@ -49,16 +63,34 @@ class TaskWorker:
         self._stopped.set_result(None)
         for thread in self._threads:
             thread.join()
+        if self._launcher is not None:
+            self._launcher.close()
 
-    def run_waiting(self) -> None:
-        """Run tasks in the calling thread until no queue has a waiting job. Raises KVError during an outage."""
-        while sum(map(self._run_next, self._queues.values())):
+    def run_waiting(self, in_process: bool = False) -> None:
+        """Run tasks one at a time until no queue has a waiting job. Raises KVError during an outage.
+
+        They run in the calling thread, or with ``in_process`` in a child process.
+        """
+        if not in_process:
+            self._run_waiting(self._slot)
+            return
+        with closing(ProcessLauncher()) as launcher, self._slot_with_process(launcher) as slot:
+            self._run_waiting(slot)
+
+    def _run_waiting(self, slot: WorkerSlot) -> None:
+        def run_next(queue: JobQueue) -> bool:
+            if (job := queue.next(wait=0)) is not None:
+                run_job(slot, job)
+            return job is not None
+
+        queues = [*map(self._backend.job_queue, self._queues)]
+        while sum(map(run_next, queues)):
             pass
 
-    def _run_next(self, queue: JobQueue) -> bool:
-        if (job := queue.next(wait=0)) is not None:
-            self._run(job)
-        return job is not None
+    @contextmanager
+    def _slot_with_process(self, launcher: ProcessLauncher, prefers_thread: bool = False) -> Iterator[WorkerSlot]:
+        with closing(TaskProcess(launcher)) as process:
+            yield self._slot._replace(process=process, prefers_thread=prefers_thread)
 
     def _start_thread(self, name: str, work: Callable[[], None]) -> None:
         def run() -> None:
@@ -67,43 +99,21 @@ class TaskWorker:
             finally:
                 db.connections.close_all()
 
-        # A daemon thread does not keep the process alive after a second signal.
-        self._threads.append(threading.Thread(target=run, name=f"kvworker-{name}", daemon=True))
-        self._threads[-1].start()
+        thread = threading.Thread(target=run, name=f"kvworker-{name}", daemon=True)
+        thread.start()
+        self._threads.append(thread)
 
-    def _serve(self, name: str) -> None:
-        while not self._stopping.is_set():
-            try:
-                taking = self._queues[name].next_future()  # keeps trying during an outage
-                wait([taking, self._stopped], return_when=FIRST_COMPLETED)
-                if not taking.cancel() and (job := taking.result()) is not None:
-                    self._run(job)
-            except Closed:
-                return
-            except Exception as error:
-                log.error(
-                    "Cannot take tasks from the queue %r: %s", name, error, exc_info=not isinstance(error, KVError)
-                )
-                self._stopping.wait(REFUSAL_SECONDS)
-
-    def _run(self, job: Job) -> None:
-        with _like_a_request():
-            run_job(self._backend, job, self._id, self._stopping)
-
-
-@contextmanager
-def _like_a_request() -> Iterator[None]:
-    """Manage this thread's database and cache connections as Django does around a request."""
-    db.reset_queries()
-    _close_old_connections()
-    try:
-        yield
-    finally:
-        _close_old_connections()
-        close_caches()
-
-
-def _close_old_connections() -> None:
-    for connection in db.connections.all(initialized_only=True):
-        if not connection.in_atomic_block:  # a TestCase's transaction must stay open
-            connection.close_if_unusable_or_obsolete()
+    def _serve(self, name: str, queue: JobQueue, launcher: ProcessLauncher, prefers_thread: bool) -> None:
+        with self._slot_with_process(launcher, prefers_thread) as slot:
+            while not self._stopping.is_set():
+                try:
+                    taking = queue.next_future()  # keeps trying during an outage
+                    wait([taking, self._stopped], return_when=FIRST_COMPLETED)
+                    if not taking.cancel() and (job := taking.result()) is not None:
+                        run_job(slot, job)
+                except Closed:
+                    return
+                except Exception as error:
+                    is_bug = not isinstance(error, KVError)
+                    log.error("Cannot take tasks from the queue %r: %s", name, error, exc_info=is_bug)
+                    self._stopping.wait(REFUSAL_SECONDS)

@@ -1,6 +1,7 @@
 """Tasks for the tests."""
 
 import asyncio
+from datetime import timedelta
 
 from django.tasks import task
 
@@ -22,6 +23,11 @@ async def double(number):
 @task(takes_context=True)
 def call_hook(context, name):
     return hooks[name](context)
+
+
+@task(retries=1, retry_delay=timedelta(hours=2))
+def fail_patiently():
+    raise ValueError("not yet")
 
 
 def undeclared():

@@ -1,11 +1,12 @@
 """The command ``manage.py kvworker``: its options, log and signals."""
 
 import logging
+import os
 import signal
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from contextlib import contextmanager
-from queue import SimpleQueue
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 import django
@@ -17,10 +18,12 @@ lazy from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
 
 from twisted_kv.blocking import KVError
 from twisted_kv.django.connection import log
+from twisted_kv.django.stop_signals import handling_stop_signals
 lazy from twisted_kv.django.task_backend import TaskBackend
 lazy from twisted_kv.django.worker import TaskWorker
 
-STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+CHECK_SECONDS: Final = 1.0
+"""How often the command checks that the worker can still start processes."""
 
 
 class WorkerCommand(BaseCommand):
@@ -31,30 +34,28 @@ class WorkerCommand(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("queues", nargs="*", metavar="QUEUE", help="Queues to serve (default: all in QUEUES).")
         parser.add_argument("--backend", default="default", help="Alias of the backend in TASKS (default: default).")
-        parser.add_argument("--threads", type=int, default=4, help="Number of threads for each queue (default: 4).")
+        kinds = parser.add_mutually_exclusive_group()
+        kinds.add_argument("--processes", type=int, default=4, help="Number of processes for each queue (default: 4).")
+        kinds.add_argument("--threads", type=int, help="Use this many threads for each queue instead of processes.")
         parser.add_argument(
             "--burst", action="store_true", help="Run the waiting tasks one at a time and exit. Ignores schedules."
         )
 
-    def handle(self, *args: Any, queues: list[str], backend: str, threads: int, burst: bool, **options: Any) -> None:
-        if threads < 1:
-            raise CommandError("--threads must be at least 1.")
+    def handle(self, *args: Any, queues: list[str], backend: str, threads: int | None, **options: Any) -> None:
+        kind, count = ("processes", options["processes"]) if threads is None else ("threads", threads)
+        if count < 1:
+            raise CommandError(f"--{kind} must be at least 1.")
+        # call_command skips the checks. Its caller has its own logging, and may be a test with mocks.
+        is_called = options["skip_checks"] and not self._called_from_command_line
         try:
             worker, queues = _make_worker(backend, queues)
-            if burst:
-                # call_command skips the checks, and its caller has its own logging.
-                with _log_to_stderr(0 if options["skip_checks"] else options["verbosity"]):
-                    worker.run_waiting()
-                return
+            with _log_to_stderr(0 if is_called and options["burst"] else options["verbosity"]):
+                if options["burst"]:
+                    worker.run_waiting(in_process=not is_called and threads is None)
+                else:
+                    _serve(worker, count, kind, queues)
         except (ImproperlyConfigured, KVError) as error:
             raise CommandError(str(error)) from error
-        with _log_to_stderr(options["verbosity"]):
-            with _catching_stop_signals() as signals:
-                worker.start(threads)
-                log.info("Serving %s with %d threads per queue.", ", ".join(queues), threads)
-                signals.get()
-            log.info("Waiting for the running tasks. Send the signal again to abandon them.")
-            worker.stop()
 
 
 Command = WorkerCommand
@@ -75,16 +76,36 @@ def _make_worker(alias: str, queues: list[str]) -> tuple[TaskWorker, list[str]]:
     return TaskWorker(backend, queues), queues
 
 
-@contextmanager
-def _catching_stop_signals() -> Iterator[SimpleQueue[int]]:
-    """Yield a queue of signals. Unlike an Event, a SimpleQueue is safe to use in a signal handler."""
-    signals: SimpleQueue[int] = SimpleQueue()
-    before = {number: signal.signal(number, lambda number, _: signals.put(number)) for number in STOP_SIGNALS}
-    try:
-        yield signals
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+def _serve(worker: TaskWorker, count: int, kind: str, queues: list[str]) -> None:
+    """Run a worker until a signal arrives."""
+    wakeups: SimpleQueue[int] = SimpleQueue()  # unlike an Event, it is safe to use in a signal handler
+    received: list[int] = []
+
+    def on_signal(number: int) -> None:
+        if received:
+            _exit_now(number)
+        received.append(number)
+        wakeups.put(number)
+
+    with handling_stop_signals(on_signal):
+        worker.start(count, prefers_threads=kind == "threads")
+        if os.getpid() == 1 and kind == "processes":  # in a container, it inherits the children of killed processes
+            signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        log.info("Serving %s with %d %s per queue.", ", ".join(queues), count, kind)
+        while not (received or worker.is_broken):
+            with suppress(Empty):
+                wakeups.get(timeout=CHECK_SECONDS)
+        log.info("Waiting for the running tasks. Send the signal again to abandon them.")
+        worker.stop()
+    if not received:
+        raise CommandError("The process that starts task processes has died. Restart the worker.")
+
+
+def _exit_now(number: int) -> None:
+    """Exit without waiting for any thread. The launcher then kills the task processes."""
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    os._exit(128 + number)  # process 1 ignores signals that have no handler
 
 
 @contextmanager
