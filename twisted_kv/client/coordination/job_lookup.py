@@ -6,15 +6,9 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.coordination.job_queue import JobQueue
-from twisted_kv.client.coordination.stored_jobs import (
-    CLOCK_ERROR_SECONDS,
-    GENERATED_ID,
-    StoredJob,
-    StoredJobs,
-    failed_keys,
-)
+from twisted_kv.client.coordination.stored_jobs import StoredJob, StoredJobs, failed_keys
 from twisted_kv.errors import Overloaded
-from twisted_kv.state_machine.keys.job_names import id_of, range_by_time, time_part
+from twisted_kv.state_machine.keys.job_names import GENERATED_ID, id_of
 
 OVERDUE_JOBS_MAX: Final = 2000
 """A job's ID key expires a day after the job is due. At most this many such jobs of a partition are searched."""
@@ -50,13 +44,12 @@ async def _find_in_partition(jobs: StoredJobs, id: str) -> list[StoredJob]:
 
 
 async def _find_overdue(jobs: StoredJobs, id: str) -> str | None:
-    router, count = jobs._clerk._router, 0
-    expired_at = router.unix_time() - router.settings.id_seconds + CLOCK_ERROR_SECONDS
-    start, end = range_by_time(jobs._prefix)[0], f"{jobs._prefix}value/{time_part(expired_at)}"
-    async for key in jobs._clerk.keys(jobs._prefix, start=start, end=end, limit=OVERDUE_JOBS_MAX):
-        if id_of(name := key.rpartition("/")[2]) == id:
-            return name
-        count += 1
+    count = 0
+    for start, end in await jobs._ranges_without_id_keys():
+        async for key in jobs._clerk.keys(jobs._prefix, start=start, end=end, limit=OVERDUE_JOBS_MAX - count):
+            if id_of(name := key.rpartition("/")[2]) == id:
+                return name
+            count += 1
     if count == OVERDUE_JOBS_MAX:
         raise Overloaded(f"the queue has too many overdue jobs to find the job {id!r}")
     return None

@@ -7,7 +7,7 @@ from traceback import format_exception, format_exception_only
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import asdict, astuple
 from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
@@ -312,17 +312,18 @@ class StoredJobs:
             values = await for_each_key(keys, lambda key: self._clerk.get(key, None, timeout=self._timeout))
             for key, name in keys.items():
                 if values[key] is not None:
-                    found[name] = msgspec.structs.replace(jobs[name], value=values[key], priority=priority_of(name))
+                    found[name] = msgspec.structs.replace(jobs[name], value=values[key])
             if len(entries) < page_jobs:
                 break
             start, page_jobs = entries[-1].key + "\0", self._page_jobs
 
     def _failed_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
         """Return the failed jobs for these entries, by name and without their values."""
-        facts = {_name_in(entry.key): msgspec.json.decode(entry.value, type=FailedJob) for entry in entries}
-        return {
-            name: StoredJob(id_of(name), "failed", None, f.attempts, None, *astuple(f)[1:]) for name, f in facts.items()
-        }
+        jobs = {}
+        for entry in entries:
+            name, facts = _name_in(entry.key), asdict(msgspec.json.decode(entry.value, type=FailedJob))
+            jobs[name] = StoredJob(id_of(name), "failed", None, **facts, priority=priority_of(name))
+        return jobs
 
     async def _present_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
         """Return the jobs for these entries in their current states, by name and without their values."""
@@ -334,7 +335,9 @@ class StoredJobs:
             if (counter := waiting or running) is not None:
                 state: JobState = "waiting" if worker is None else "running" if worker.lease else "delayed"
                 delay = worker.ttl if state == "delayed" else None
-                jobs[name] = StoredJob(id_of(name), state, None, to_number(counter.value) or 0, delay)
+                jobs[name] = StoredJob(
+                    id_of(name), state, None, to_number(counter.value) or 0, delay, priority=priority_of(name)
+                )
         return jobs
 
     async def _execute(self, transaction: Transaction) -> TransactionResult:
