@@ -70,6 +70,8 @@ ENTRY_POINTS = (
     "twisted_kv.dramatiq",
     "twisted_kv.django.apps",
     "twisted_kv.django.management.commands.kvworker",
+    "twisted_kv.django.outbox.migrations.0001_initial",
+    "twisted_kv.django.outbox.backend",
     "twisted_kv.django.sessions",
     "twisted_kv.django.testing",
     "twisted_kv.telemetry",
@@ -235,6 +237,7 @@ def test_the_contracts_order_every_subpackage() -> None:
     assert {each for each in folders if "/" in each} - ordered == {
         "cli/commands",
         "django/management",
+        "django/outbox",
         "mapreduce/examples",
         "server/process",
         "state_machine/replay",

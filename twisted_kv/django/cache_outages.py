@@ -21,7 +21,7 @@ CHECKED_KEYS_MAX: Final = 100
 STALE_KEYS_MAX: Final = 10_000
 
 
-class Outage:
+class CacheOutage:
     """Tracks whether the store is unavailable.
 
     Attributes:
@@ -104,5 +104,5 @@ class Outage:
             raise
 
 
-outage: Final = Outage()
+outage: Final = CacheOutage()
 os.register_at_fork(after_in_child=outage.reset)

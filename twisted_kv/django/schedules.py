@@ -29,7 +29,6 @@ from twisted_kv.django.connection import get_clerk, log
 from twisted_kv.django.task_attempts import like_a_request
 from twisted_kv.django.task_backend import TaskBackend
 from twisted_kv.django.task_options import CronSchedule
-from twisted_kv.django.task_records import with_spare_room
 
 RETRY_SECONDS: Final = 5.0
 SLEEP_SECONDS_MAX: Final = 10.0
@@ -156,10 +155,7 @@ class Scheduler:
         run_after = datetime.fromtimestamp(due, UTC if settings.USE_TZ else None)
         task = self._tasks[name].using(backend=backend.alias, run_after=run_after)
         with backend.new_message(task, schedule.args, schedule.kwargs) as record:
-            message = record.encode()
-            result = Put(backend.result_key(record.id), with_spare_room(message), backend.result_ttl(record))
-            job = Enqueue(backend.stored_name(task.queue_name), message, id=record.id)
-            is_enqueued = store(replace(state, last_task=record.id), result, job)
+            is_enqueued = store(replace(state, last_task=record.id), *backend.steps_to_store(record))
         if is_enqueued:
             with like_a_request():  # a receiver's exception must not delay the next run
                 task_enqueued.send_robust(type(backend), task_result=record.to_result(task, backend.alias))

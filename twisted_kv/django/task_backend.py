@@ -7,6 +7,7 @@ Commands and the console change only the job, so a reader of an unsuccessful res
 """
 
 import re
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
@@ -22,7 +23,7 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 from msgspec.structs import replace
 
-from twisted_kv.blocking import Conflict, Is, JobQueue, KVError, Put, StoredJob
+from twisted_kv.blocking import Conflict, Enqueue, Is, JobQueue, KVError, Put, StoredJob
 from twisted_kv.django.apps import TwistedKVConfig, errors_from
 from twisted_kv.django.cache import as_ttl
 from twisted_kv.django.connection import get_clerk, log, parse_settings, store_settings
@@ -33,7 +34,7 @@ from twisted_kv.telemetry import sending_task
 UNFINISHED_SECONDS: Final = 7 * 86400.0
 """An unfinished task's result key is kept at least this long after it is due. It must expire, because the job can be
 canceled or cleared without it."""
-_RESULT_ID: Final = re.compile("[0-9a-f]{32}")
+RESULT_ID: Final = re.compile("[0-9a-f]{32}")
 
 
 class TaskBackend(BaseTaskBackend):
@@ -88,6 +89,20 @@ class TaskBackend(BaseTaskBackend):
         except KVError as error:
             log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, error.text)
 
+    def steps_to_store(self, record: TaskRecord) -> list[Put | Enqueue]:
+        """Return the steps that add a new task's job and its result in a transaction."""
+        message, delay = record.encode(), as_ttl(record.seconds_until_due())
+        return [
+            Put(self.result_key(record.id), with_spare_room(message), self.result_ttl(record, delay)),
+            Enqueue(self.stored_name(record.queue), message, delay, record.id),
+        ]
+
+    def relay_waiting(self) -> None:
+        """Move tasks from an outbox to their queues. This backend has no outbox."""
+
+    def keep_relaying(self, stopping: threading.Event) -> None:
+        """Like ``relay_waiting``, but continue until the worker stops."""
+
     def get_result(self, result_id: str) -> Any:
         if (record := self.find_record(result_id)) is None:
             raise TaskResultDoesNotExist(result_id)
@@ -96,7 +111,7 @@ class TaskBackend(BaseTaskBackend):
     def find_record(self, result_id: str) -> TaskRecord | None:
         """Return a task's record with the status that its job implies, or None if it has no result."""
         clerk, key = get_clerk(), self.result_key(str(result_id))
-        if not _RESULT_ID.fullmatch(str(result_id)) or (stored := clerk.get(key, None)) is None:
+        if not RESULT_ID.fullmatch(str(result_id)) or (stored := clerk.get(key, None)) is None:
             return None
         record = TaskRecord.decode(stored)
         if record.status == "SUCCESSFUL" or record.job_id is None:

@@ -45,6 +45,7 @@ class TaskWorker:
         try:
             queues = {name: self._backend.job_queue(name) for name in self._queues}
             self._start_thread("scheduler", partial(scheduler.run, self._stopping))
+            self._start_thread("outbox", partial(self._backend.keep_relaying, self._stopping))
             for name, queue in queues.items():
                 for number in range(1, concurrency + 1):
                     self._start_thread(f"{name}-{number}", partial(self._serve, name, queue, launcher, prefers_threads))
@@ -84,8 +85,9 @@ class TaskWorker:
             return job is not None
 
         queues = [*map(self._backend.job_queue, self._queues)]
+        self._backend.relay_waiting()
         while sum(map(run_next, queues)):
-            pass
+            self._backend.relay_waiting()
 
     @contextmanager
     def _slot_with_process(self, launcher: ProcessLauncher, prefers_thread: bool = False) -> Iterator[WorkerSlot]:
