@@ -120,6 +120,7 @@ setup(
     packages=[*find_packages(include=["twisted_kv", "twisted_kv.*"]), "twisted.plugins"],
     package_data={
         "twisted_kv": ["py.typed"],
+        "twisted_kv.django": ["templates/admin/twisted_kv/*"],
         "twisted_kv.web": ["console/*", "ready/*"],
         "twisted_kv.listeners.redis.lua": ["*.lua"],
     },

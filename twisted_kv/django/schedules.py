@@ -44,12 +44,13 @@ class ScheduleState(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         handled_until: the Unix time of the last run, or of when a worker first saw the schedule or its new rule.
         rule: the cron expression and time zone that were in use then.
-        last_task: the ID of the last run's task.
+        last_run, last_task: the Unix time of the last run, and the ID of its task.
         is_removed: whether a worker has started without this schedule, and none with it has started since.
     """
 
     handled_until: float
     rule: str
+    last_run: float | None = None
     last_task: str | None = None
     is_removed: bool = False
 
@@ -117,7 +118,7 @@ class Scheduler:
 
     def _advance(self, name: str, schedule: CronSchedule) -> float:
         """Enqueue a schedule's task if it is due and no other worker has done so. Return the next due time."""
-        clerk, rule = get_clerk(), f"{schedule.cron} {schedule.zone_name}"
+        clerk, rule = get_clerk(), schedule.rule
         key, timer = self._backend.stored_name(name, "schedule"), self._backend.stored_name(name, "schedule-timer")
 
         def store(state: ScheduleState, *steps: Put | Enqueue) -> bool:
@@ -134,7 +135,8 @@ class Scheduler:
             is_restored = state.is_removed and name not in self._adopted
             if is_restored or (state.rule != rule and state.handled_until < self._started):
                 # It has missed nothing before this worker started. Later workers must count from then too.
-                store(ScheduleState(max(state.handled_until, self._started), rule, state.last_task))
+                since = max(state.handled_until, self._started)
+                store(replace(state, handled_until=since, rule=rule, is_removed=False))
                 continue
             self._adopted.add(name)
             if state.handled_until > now + CLOCK_ERROR_SECONDS_MAX:
@@ -146,7 +148,7 @@ class Scheduler:
             self._warned.discard(name)
             if (due := schedule.next_after(state.handled_until)) > now:
                 return due
-            if self._enqueue(name, due, replace(state, handled_until=now, rule=rule), store):
+            if self._enqueue(name, due, replace(state, handled_until=now, last_run=now, rule=rule), store):
                 return schedule.next_after(now)
 
     def _enqueue(self, name: str, due: float, state: ScheduleState, store: Callable[..., bool]) -> bool:

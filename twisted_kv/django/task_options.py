@@ -44,6 +44,11 @@ class CronSchedule(SettingsGroup, frozen=True):
             raise ValueError(f"{self.zone_name!r} is not a known time zone") from None
 
     @property
+    def rule(self) -> str:
+        """The text that determines the due times."""
+        return f"{self.cron} {self.zone_name}"
+
+    @property
     def zone_name(self) -> str:
         """The name of the time zone in which the expression is evaluated."""
         return self.time_zone or settings.TIME_ZONE or "UTC"
@@ -105,7 +110,7 @@ class TaskWithOptions(Task):
 
     def own_options(self) -> dict[str, Any]:
         """Return the options that the task sets. Raises InvalidTask if one is invalid."""
-        options = {}
+        options: dict[str, Any] = {}
         for name, kind in _OPTIONS_OF_TASKS.items():
             if (value := getattr(self, name)) is not None:
                 try:

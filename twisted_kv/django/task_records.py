@@ -75,6 +75,7 @@ class TaskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     worker_ids: list[str] = []
     errors: list[tuple[str, str]] = []
     return_value: Any = None
+    priority: int = 0
     job_id: str | None = None
     arguments_fit: bool = False
     unknown_since: float | None = None
@@ -92,6 +93,7 @@ class TaskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             job_id=id,
             task=task.module_path,
             queue=task.queue_name,
+            priority=int(task.priority),
             enqueued_at=_now(),
             args=args,
             kwargs=kwargs,
@@ -147,8 +149,8 @@ class TaskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(self, args=[], kwargs={}, headers={}, errors=errors)
 
     def with_call_of(self, other: TaskRecord) -> Self:
-        """Return the record with another's arguments and headers."""
-        return replace(self, args=other.args, kwargs=other.kwargs, headers=other.headers)
+        """Return the record with another's arguments, headers and priority."""
+        return replace(self, args=other.args, kwargs=other.kwargs, headers=other.headers, priority=other.priority)
 
     def find_task(self, backend: str) -> Any:
         """Return the Task with the options that it was enqueued with. Raises InvalidTask, or an import's error."""
@@ -175,7 +177,8 @@ class TaskRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             raise InvalidTask(f"The signature of {self.task!r} has changed: {mismatch}.")
 
     def _task_options(self, backend: str) -> dict[str, Any]:
-        return {"queue_name": self.queue, "backend": backend, "run_after": parse_time(self.run_after)}
+        run_after = parse_time(self.run_after)
+        return {"queue_name": self.queue, "backend": backend, "run_after": run_after, "priority": self.priority}
 
     def to_result(self, task: Any, backend: str) -> Any:
         """Return Django's TaskResult."""

@@ -1,0 +1,202 @@
+"""Finds and pages through tasks for the admin. Each page reads a bounded number of keys.
+
+There are two sources. The queues have every task that is unfinished or failed, even after its result has expired. The
+result keys also have the successful ones, and their IDs sort by the time at which the tasks were enqueued.
+"""
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
+from django.tasks.exceptions import InvalidTask
+
+from twisted_kv.blocking import StoredJob
+from twisted_kv.django.connection import get_clerk
+from twisted_kv.django.task_backend import TaskBackend
+from twisted_kv.django.task_records import TaskCanceled, TaskRecord, class_path, parse_time
+from twisted_kv.state_machine.keys.job_names import ID_CHARACTERS_MAX
+from twisted_kv.state_machine.keys.jobs import queue_of
+
+PAGE_TASKS: Final = 50
+SEARCHED_TASKS_MAX: Final = 5000
+"""One request examines at most this many results or jobs."""
+QUEUES_MAX: Final = 200
+CHECK_SECONDS_MAX: Final = 2.0
+"""After this time, the remaining results of a page are shown without looking at their jobs."""
+
+
+class ListedTask(NamedTuple):
+    """A task, of which the record or the job can be missing. A job without a record is not a task's."""
+
+    alias: str
+    queue: str
+    id: str
+    record: TaskRecord | None
+    job: StoredJob | None = None
+
+    @property
+    def reference(self) -> str:
+        """The argument with which ``find_task`` returns this task."""
+        return f"{self.alias}/{self.queue}/{self.id}"
+
+    @property
+    def name(self) -> str:
+        """The task's dotted path."""
+        return "(not a task)" if self.record is None else self.record.task
+
+    @property
+    def state(self) -> str:
+        """The job's state, "successful" or "canceled"."""
+        if self.job is not None:
+            return self.job.state
+        assert self.record is not None
+        if (
+            self.record.status == "FAILED"
+            and self.record.errors
+            and self.record.errors[-1][0] == class_path(TaskCanceled)
+        ):
+            return "canceled"
+        return "waiting" if self.record.status == "READY" else self.record.status.lower()
+
+    @property
+    def enqueued_at(self) -> Any:
+        """The time at which the task was enqueued, if it is known."""
+        return self.record and parse_time(self.record.enqueued_at)
+
+    @property
+    def error(self) -> str:
+        """The summary of the last error, unless the task has succeeded since."""
+        if self.job is not None and self.job.error:
+            return self.job.error
+        if self.record is None or not self.record.errors or self.state in ("successful", "canceled"):
+            return ""
+        return self.record.errors[-1][1].strip().rpartition("\n")[2]
+
+    def matches(self, search: str) -> bool:
+        """Return whether the ID, name, arguments or errors contain every word."""
+        if not (words := search.casefold().split()):
+            return True
+        parts = [self.id, self.name, self.error]
+        if (record := self.record) is not None:
+            parts += [record.id, json.dumps([record.args, record.kwargs], ensure_ascii=False)]
+            parts += [traceback for _, traceback in record.errors]
+        text = " ".join(parts).casefold()
+        return all(word in text for word in words)
+
+
+class TaskPage(NamedTuple):
+    """Some tasks.
+
+    Attributes:
+        next: the ``position`` of the next page, if there is one.
+        is_partial: whether the search stopped at SEARCHED_TASKS_MAX.
+    """
+
+    tasks: list[ListedTask]
+    next: str = ""
+    is_partial: bool = False
+
+
+def our_backends() -> dict[str, TaskBackend]:
+    """Return the site's task backends that use the store, by alias."""
+    found = {}
+    for alias in task_backends:
+        with suppress(ImproperlyConfigured):  # another backend's problem
+            if isinstance(backend := task_backends[alias], TaskBackend):
+                found[alias] = backend
+    return found
+
+
+def queue_names(backend: TaskBackend) -> list[str]:
+    """Return a backend's QUEUES or, if it accepts any name, the queues that have keys."""
+    if backend.queues:
+        return sorted(backend.queues)
+    names, start, stored_prefix = {DEFAULT_TASK_QUEUE_NAME}, "", backend.stored_name("") + "/"
+    for _ in range(QUEUES_MAX):
+        if (key := next(get_clerk().keys("queue/{" + stored_prefix, start=start, limit=1), None)) is None:
+            break
+        name, start = queue_of(key)
+        if name and "/" not in (own := name.removeprefix(stored_prefix)):
+            names.add(own)
+    return sorted(names)
+
+
+def find_task(reference: str) -> ListedTask | None:
+    """Return a task with its result and its job, or None if it has neither."""
+    alias, _, rest = reference.partition("/")
+    queue, _, id = rest.partition("/")
+    if (backend := our_backends().get(alias)) is None or not 0 < len(id) <= ID_CHARACTERS_MAX:
+        return None
+    record = backend.find_record(id)
+    if record is not None and record.queue != queue:
+        return None
+    is_ours = record is not None or queue in queue_names(backend)
+    job = backend.job_queue(queue).find((record and record.job_id) or id) if is_ours else None
+    if record is None and job is not None and (message := _decode(job.value)) is not None:
+        record = backend.find_record(message.id) or message
+    return None if record is None and job is None else ListedTask(alias, queue, id, record, job)
+
+
+def list_jobs(backend: TaskBackend, queues: Sequence[str], state: Any, search: str, position: str) -> TaskPage:
+    """Return a page of the tasks whose jobs are in a state. ``position`` is the number of tasks to skip."""
+    skipped = min(int(position), SEARCHED_TASKS_MAX) if position.isdecimal() and len(position) < 10 else 0
+    end = skipped + PAGE_TASKS
+    left = limit = SEARCHED_TASKS_MAX if search else min(end + 1, SEARCHED_TASKS_MAX)
+    found: list[ListedTask] = []
+    for queue in queues:
+        jobs = backend.job_queue(queue).jobs(state, limit=left) if left else []
+        left -= len(jobs)
+        listed = (ListedTask(backend.alias, queue, job.id, _decode(job.value), job) for job in jobs)
+        found += [task for task in listed if task.matches(search)]
+    has_next = len(found) > end
+    return TaskPage(found[skipped:end], str(end) * has_next, not (has_next or left) and limit == SEARCHED_TASKS_MAX)
+
+
+def list_results(backend: TaskBackend, queue: str, only_successful: bool, search: str, position: str) -> TaskPage:
+    """Return a page of the tasks that have results, newest first. ``position`` is the last ID that was examined."""
+    if (exact := backend.find_record(search)) is not None:
+        results: Iterator[tuple[str, Any]] = iter([(exact.id, exact.encode())])
+    else:
+        results = _results_before(backend, position)
+    found: list[ListedTask] = []
+    for count, (id, stored) in enumerate(results):
+        if len(found) == PAGE_TASKS or count == SEARCHED_TASKS_MAX:
+            return TaskPage(_checked(found), position, len(found) < PAGE_TASKS)
+        position = id
+        if "/" in id or (record := _decode(stored)) is None:  # another backend's
+            continue
+        task = ListedTask(backend.alias, record.queue, id, record)
+        if queue in ("", record.queue) and (task.state == "successful" or not only_successful) and task.matches(search):
+            found.append(task)
+    return TaskPage(_checked(found))
+
+
+def _results_before(backend: TaskBackend, position: str) -> Iterator[tuple[str, Any]]:
+    prefix, limit = backend.result_key("") + "/", PAGE_TASKS + 1
+    while True:
+        page = [*get_clerk().items(prefix, end=prefix + position if position else None, reverse=True, limit=limit)]
+        for key, stored in page:
+            yield (position := key.removeprefix(prefix)), stored
+        if len(page) < limit:
+            return
+        limit = 10 * PAGE_TASKS
+
+
+def _checked(tasks: list[ListedTask]) -> list[ListedTask]:
+    """Add the jobs of unsuccessful tasks, which may have been retried, delayed or canceled."""
+    deadline = time.monotonic() + CHECK_SECONDS_MAX
+    return [
+        task if task.state == "successful" or time.monotonic() > deadline else find_task(task.reference) or task
+        for task in tasks
+    ]
+
+
+def _decode(stored: Any) -> TaskRecord | None:
+    try:
+        return TaskRecord.decode(stored)
+    except InvalidTask:
+        return None
