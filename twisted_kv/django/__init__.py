@@ -1,8 +1,8 @@
 """A Django app with cache, session and task backends. It requires the ``django`` extra. See docs/programming/django.md.
 
 Start with ``connection``, which has the process's Clerk. ``cache`` and ``sessions`` work from Django 5.2. Tasks need
-Django 6.0: ``task_backend`` enqueues them, ``worker`` takes their jobs, ``task_runs`` runs them, and ``schedules``
-enqueues periodic ones.
+Django 6.0: ``task_backend`` enqueues them, ``worker`` takes their jobs, ``task_runs`` has ``task_processes`` run them,
+``schedules`` enqueues periodic ones, and ``admin_pages`` shows them.
 
 No module may be called ``tasks``, because Celery and our worker import the module of that name from every app.
 """
