@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
+from threading import Event
 from typing import Any
 
 import msgspec
@@ -161,11 +162,13 @@ def test_an_interrupt_ends_the_reading_of_files(
     """The reactor does not run meanwhile. Otherwise keys would be written after Ctrl-C, perhaps minutes later."""
     read: list[int] = []
     received: list[int] = []
+    ended = Event()
 
     def read_pages(self: Archive, entry: ShardEntry, *more: Any, real: Any = Archive.read_pages) -> Iterator[Any]:
         read.append(entry.shard)
         if read == interrupted:
             os.kill(os.getpid(), signal.SIGINT)
+            ended.wait(120)  # the read hangs
         yield from real(self, entry)
 
     monkeypatch.setattr(Archive, "read_pages", read_pages)
@@ -174,9 +177,10 @@ def test_an_interrupt_ends_the_reading_of_files(
     try:
         with pytest.raises(CancelledError):
             run_restore(clerk, archive)
+        assert (read, received, clerk.puts) == (interrupted, [signal.SIGINT], [])
     finally:
         signal.signal(signal.SIGINT, before)
-    assert (read, received, clerk.puts) == (interrupted, [signal.SIGINT], [])
+        ended.set()
 
 
 def test_a_value_above_the_limit_is_found_before_the_first_write(tmp_path: Path) -> None:

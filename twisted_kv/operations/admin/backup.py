@@ -171,7 +171,8 @@ class Backup:
             plain["unfinished_restore"] = True
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
         try:
-            await self._run_in_steps(Archive(self._archive.directory, manifest).verify_files())
+            Archive(self._archive.directory, manifest).read_users()
+            await self._run_in_steps(self._archive.read_back())
         except DamagedBackup as damaged:
             raise CommandRefused(
                 f"{damaged.path} cannot be read back ({damaged.reason}): the backup failed and was deleted; "

@@ -29,7 +29,15 @@ from twisted_kv.common.constants import KIB
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.atomic_file import replacing, sync_directory, sync_file
 from twisted_kv.operations.admin.import_formats import StoredKey, parse_line
-from twisted_kv.operations.admin.key_pages import JobOrder, KeyPage, StoredEnds, decode_page, encode_compactly
+from twisted_kv.operations.admin.key_pages import (
+    ROUND_BYTES,
+    JobOrder,
+    KeyPage,
+    StoredEnds,
+    decode_page,
+    encode_compactly,
+)
+from twisted_kv.operations.admin.read_ahead import read_ahead
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
 from twisted_kv.state_machine.operations import total_size
 from twisted_kv.state_machine.quotas import Quota
@@ -47,7 +55,7 @@ _BUFFER_BYTES: Final = 256 * KIB
 _COMPRESSION_LEVEL: Final = 1
 """Compression level. Higher levels take much more time and save little space."""
 _THREAD_BYTES_MIN: Final = 64 * KIB
-"""Pages of this size are compressed, and files synced, in another thread while the next page is being hashed."""
+"""Pages of this size are written, and files synced, in another thread while the next page is being hashed."""
 _WRONG_DIGEST: Final = "its digest is not that of the manifest"
 _FILE_NAME: Final = re.compile(r"shard-[0-9]{4}\.jsonl\.gz")
 
@@ -184,6 +192,7 @@ class ArchiveWriter:
         self.directory = directory
         self._created: list[Path] = []
         self._files: list[ShardFile] = []
+        self._crcs: dict[str, int] = {}
         self._is_new = not exists(directory)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         names = os.listdir(directory)
@@ -209,6 +218,7 @@ class ArchiveWriter:
             part.wait_until_synced()
             self._created.append(self.directory / name)
             os.rename(part.path, self.directory / name)
+            self._crcs[name] = part.crc
         else:
             part.discard()
         return msgspec.structs.replace(
@@ -221,6 +231,20 @@ class ArchiveWriter:
             sha256=part.sha256,
             leased=entry.leased + part.leased,
         )
+
+    def read_back(self) -> Iterator[None]:
+        """Check that the committed files are as they were written, yielding after each. Raises DamagedBackup."""
+        for name, expected in self._crcs.items():
+            crc = 0
+            try:
+                with open(path := self.directory / name, "rb") as file:
+                    while content := file.read(_BUFFER_BYTES):
+                        crc = isal_zlib.crc32(content, crc)
+            except OSError as error:
+                raise DamagedBackup(path, str(error)) from None
+            if crc != expected:
+                raise DamagedBackup(path, "its checksum is wrong")
+            yield
 
     def add_users(self, users: Users) -> dict[str, Any]:
         """Write the users, if there are any. Return the entries of ``Manifest.configuration`` for users and quotas."""
@@ -273,6 +297,7 @@ class ShardFile:
     Attributes:
         keys, bytes, content, leased: as in ``ShardEntry``, for the keys added so far.
         ends: the keys' expiry records, which ``copy_to`` applies.
+        crc: the CRC-32 of the finished file, which is much cheaper to check than its SHA-256.
     """
 
     def __init__(self, path: Path) -> None:
@@ -282,13 +307,13 @@ class ShardFile:
         self.content = 0
         self.leased = 0
         self.ends = StoredEnds()
-        self.file_bytes = 0
+        self.file_bytes = self.crc = 0
         self._jobs = JobOrder()
         self._file: BinaryIO | None = None
         self._sha256 = hashlib.sha256()
         self._gzip = isal_zlib.compressobj(_COMPRESSION_LEVEL, isal_zlib.DEFLATED, 16 + isal_zlib.MAX_WBITS)
         self._thread = ThreadPoolExecutor(1)  # starts with its first task
-        self._compressing: Future[bytes] | None = None
+        self._writing: Future[None] | None = None
         self._syncing: Future[None] | None = None
 
     @property
@@ -307,7 +332,7 @@ class ShardFile:
         for page in self._jobs.release():
             self.add_page(page)
         if self._file is not None:
-            self._write_compressed()
+            self._wait_for_page()
             self._write(self._gzip.flush())
             self._file.flush()
             if self.file_bytes < _THREAD_BYTES_MIN:
@@ -352,21 +377,25 @@ class ShardFile:
         if self._file is None:
             self._file = open(_create_file(self.path), "wb")  # noqa: SIM115 – closed by finish or discard
         lines = encode_compactly(page)
-        self._write_compressed()
+        self._wait_for_page()
         if len(lines) < _THREAD_BYTES_MIN:
-            self._write(self._gzip.compress(lines))
+            self._write_lines(lines)
         else:
-            self._compressing = self._thread.submit(self._gzip.compress, lines)
+            self._writing = self._thread.submit(self._write_lines, lines)
 
-    def _write_compressed(self) -> None:
-        """Wait for the page that the other thread is compressing, if any, and write it."""
-        compressing, self._compressing = self._compressing, None
-        if compressing is not None:
-            self._write(compressing.result())
+    def _wait_for_page(self) -> None:
+        """Wait for the page that the other thread is writing, if any."""
+        writing, self._writing = self._writing, None
+        if writing is not None:
+            writing.result()
+
+    def _write_lines(self, lines: bytes) -> None:
+        self._write(self._gzip.compress(lines))
 
     def _write(self, content: bytes) -> None:
         assert self._file is not None
         self._sha256.update(content)
+        self.crc = isal_zlib.crc32(content, self.crc)
         self.file_bytes += len(content)
         self._file.write(content)
 
@@ -421,18 +450,6 @@ class Archive:
             if facts.file and format_hash(content & MASK) != facts.content:
                 raise DamagedBackup(self.directory / facts.file, _WRONG_DIGEST)
 
-    def verify_files(self) -> Iterator[None]:
-        """Compare the SHA-256 of every file with the manifest, yielding after each. Raises DamagedBackup."""
-        self.read_users()
-        for entry in [each for each in self.manifest.shards if each.file]:
-            try:
-                with open(path := self.directory / entry.file, "rb") as file:
-                    if hashlib.file_digest(file, "sha256").hexdigest() != entry.sha256:
-                        raise DamagedBackup(path, _WRONG_DIGEST)
-            except OSError as error:
-                raise DamagedBackup(path, str(error)) from None
-            yield
-
     def read_users(self) -> list[User]:
         """Return the users. Raises DamagedBackup."""
         return [User(each.name, each.admin, each.reads, each.writes, each.verifier) for each in self._read_users_file()]
@@ -465,6 +482,11 @@ class Archive:
         """Yield the keys of one shard individually. Otherwise like ``read_pages``."""
         for page in self.read_pages(entry):
             yield from [StoredKey(key, value, page.ttls.get(key)) for key, value in page.values.items()]
+
+    def read_all_pages(self) -> Iterator[tuple[str, KeyPage]]:
+        """Like ``read_pages`` for every shard, with each page's file name. Another thread reads the next pages."""
+        pages = ((entry.file, page) for entry in self.manifest.shards for page in self.read_pages(entry))
+        return read_ahead(pages, lambda item: item[1].size, 2 * ROUND_BYTES)
 
     def read_pages(self, entry: ShardEntry) -> Iterator[KeyPage]:
         """Yield the keys of one shard. The file's SHA-256 and the number of keys are checked after the last one.

@@ -65,11 +65,10 @@ class KeySelection:
 
     def read_pages(self, archive: Archive, age: Age) -> Iterator[tuple[str, KeyPage]]:
         """Yield a backup's selected keys, each page with its file name. Expired keys are set aside."""
-        for facts in archive.manifest.shards:
-            for page in archive.read_pages(facts):
-                page = self._select(page, self.in_backup).without_expired(age)
-                self.has_jobs |= bool(keys_that_offer_jobs(page.values))
-                yield facts.file, page
+        for file, page in archive.read_all_pages():
+            page = self._select(page, self.in_backup).without_expired(age)
+            self.has_jobs |= bool(keys_that_offer_jobs(page.values))
+            yield file, page
 
     async def scan(self, clerk: Clerk, configuration: Configuration, timeout: float) -> ScannedKeys:
         """Return a cluster's selected keys."""
