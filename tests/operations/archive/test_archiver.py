@@ -17,6 +17,7 @@ from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.operations.admin.backup_directory import DamagedBackup, open_archive
 from twisted_kv.operations.admin.backup_tail import TailReader
 from twisted_kv.operations.admin.restore_marks import put_marks
+from twisted_kv.operations.archive.archiver import ArchiverSettings
 from twisted_kv.operations.archive.ranges import changes_until, find_ranges
 from twisted_kv.operations.archive.segments import find_lines
 from twisted_kv.replica.assembly import assemble_controller
@@ -201,6 +202,14 @@ def test_two_archivers_at_once_store_every_change_once(archived):
     archived.flush(second)
     assert len(find_lines(archived.folder)) == 1
     assert archived.values_at(archived.now()) == cluster.run(clerk.get_many(ACCOUNTS))
+
+
+def test_many_changes_leave_the_journals_sooner(archived):
+    cluster, (clerk, archiver) = archived.cluster, begin(archived)
+    cluster.run(clerk.put("key", "value"))
+    archived.flush(archiver)
+    cluster.run(clerk.put_many({f"key{number}": "" for number in range(ArchiverSettings.busy_changes)}))
+    archived.wait_until(lambda: not any(map(len, journals(archived))), 2.5)
 
 
 def test_a_short_outage_of_the_destination_loses_nothing_and_frees_the_journals_afterward(archived):

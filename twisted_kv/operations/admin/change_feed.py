@@ -4,10 +4,10 @@ A stamp is *sealed* once every shard has reported that no later entry can have i
 whole transactions, and include their causes.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from itertools import takewhile
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -164,9 +164,9 @@ class ChangeFeed:
         return set.intersection(*known) if known and len(known) == len(self._journals) else None
 
     @property
-    def has_changes(self) -> bool:
-        """Whether any changes were read and not taken yet."""
-        return any(each.changes for each in self._journals)
+    def change_count(self) -> int:
+        """The number of changes that were read and not taken yet."""
+        return sum([len(each.changes) for each in self._journals])
 
     @property
     def is_open(self) -> bool:
@@ -316,19 +316,26 @@ class ChangeFeed:
         if found.reader is None:
             return
         journal.is_open, self.stored = True, max(self.stored, found.reader.stored)
-        entries = [each for each in found.entries if each[0] > journal.last]
-        jobs = {*keys_that_offer_jobs({entry.key: entry.new for _, entry in entries if entry.new is not None})}
+        entries = found.entries[bisect_right(found.entries, journal.last, key=itemgetter(0)) :]
+        jobs = {*keys_that_offer_jobs([entry.key for _, entry in entries])}
+        at, time, earliest = -1.0, 0.0, None
         for number, entry in entries:
             origin, new, old = entry.origin, entry.new, entry.old
             if entry.is_first_half:
                 journal.first_halves = {number: old}
                 continue
             first_number = number
-            if number - 1 in journal.first_halves:
+            if journal.first_halves and number - 1 in journal.first_halves:
                 first_number, old = number - 1, journal.first_halves.pop(number - 1)
+            if origin.at != at:  # the changes of one command share their time
+                at, time, earliest = origin.at, round(offset + (origin.at or page.now), 3), None
+                if page.exact_since is None or at < page.exact_since:
+                    earliest = round(journal.read_until, 3)
+                else:
+                    _precede(journal.changes, time)
             change = KeyChange(
                 origin.stamp,
-                round(offset + (origin.at or page.now), 3),
+                time,
                 origin.user,
                 origin.transaction,
                 shard,
@@ -342,10 +349,7 @@ class ChangeFeed:
                 change.old_ttl, change.keeps_ttl = entry.old_ttl_ms / 1000 or None, entry.ttl_ms < 0
             if jobs and new is not None and entry.key in jobs:
                 change.created = numbers_of(new)[1]
-            if page.exact_since is None or origin.at < page.exact_since:
-                change.earliest = round(journal.read_until, 3)
-            elif journal.changes and journal.changes[-1].earliest is not None:
-                _precede(journal.changes, change.time)
+            change.earliest = earliest
             journal.changes.append(change)
             journal.numbers.append(first_number)
         journal.last, journal.floor = max(journal.last, found.last), max(journal.floor, found.floor)
@@ -353,7 +357,9 @@ class ChangeFeed:
 
 def _precede(changes: list[KeyChange], time: float) -> None:
     """Limit the uncertain times at the end of a shard's changes to the time of its next change."""
-    for change in takewhile(lambda each: each.earliest is not None, reversed(changes)):
+    for change in reversed(changes):
+        if change.earliest is None:
+            break
         change.time = min(change.time, time)
 
 

@@ -45,6 +45,7 @@ class ArchiverSettings:
         segment_bytes: a segment ends with the stamp that reaches this size before compression.
         waiting_bytes_max: while this much waits for the destination, further changes stay in the groups.
         late_seconds: shards that have kept a stamp open for this long are reported.
+        busy_changes: this many changes are stored without delay, so that fewer end up in the groups' checkpoints.
     """
 
     stamp_seconds: float = 1.0
@@ -53,6 +54,7 @@ class ArchiverSettings:
     segment_bytes: int = 8 * MIB
     waiting_bytes_max: int = 32 * MIB
     late_seconds: float = 10.0
+    busy_changes: int = 2000
 
 
 class ArchiveState(NamedTuple):
@@ -238,9 +240,11 @@ class Archiver:
             await deferLater(self._clock, settings.stamp_seconds)
 
     def _is_due(self, seconds: float) -> bool:
-        settings = self._settings
-        due = settings.segment_seconds if self._feed.has_changes else settings.idle_seconds
-        return seconds > due - settings.stamp_seconds / 2 and (self._feed.has_changes or not self._uploads)
+        settings, count = self._settings, self._feed.change_count
+        if count >= settings.busy_changes and not self._uploads:
+            return True
+        due = settings.segment_seconds if count else settings.idle_seconds
+        return seconds > due - settings.stamp_seconds / 2 and (count > 0 or not self._uploads)
 
     def _seconds_to_next_stamp(self) -> float:
         step = self._settings.stamp_seconds
@@ -252,12 +256,12 @@ class Archiver:
         parts = [*self._divide([change for change in sealed.changes if change.stamp > previous.last])] or [[]]
         is_idle = not self._uploads
         for changes in parts:
-            is_last, times = changes is parts[-1], [previous.until, *map(attrgetter("time"), changes)]
+            is_last, times = changes is parts[-1], {previous.until, *map(attrgetter("time"), changes)}
             end = round(max(*times, until if is_last else 0.0), 3)
             for change in changes:
                 if change.earliest is not None:
                     change.earliest = min(change.time, max(change.earliest, self._resumed_from))
-                    times.append(change.earliest)
+                    times.add(change.earliest)
             previous = SegmentName(previous.last, sealed.stamp if is_last else changes[-1].stamp, min(times), end)
             content = encode_segment(line.name, previous, sealed.caches, changes)
             self._uploads.append(_WaitingSegment(previous, content, sealed._replace(changes=[]) if is_last else None))

@@ -90,10 +90,10 @@ class Journals:
                 shards[shard] = ShardJournal(None, (*journal.readers,))
                 continue
             after = last = max(request.after.get(shard, 0), reader.position)
-            share, size = bytes_left // (len(tables) - index), 0
-            while last < journal.last and size < max(share, bytes_left > 0):
+            share, size, kept = max(bytes_left // (len(tables) - index), bytes_left > 0), 0, journal.entries
+            while last < journal.last and size < share:
                 last += 1
-                if (entry := journal.entries.get(last)) is not None:
+                if (entry := kept.get(last)) is not None:
                     size += 64 + len(entry.key) + len(entry.new or "") + len(entry.old or "")
                     entries.append((last, entry))
             bytes_left, has_more = bytes_left - size, has_more or last < journal.last

@@ -91,18 +91,26 @@ class Journal:
     def __len__(self) -> int:
         return len(self.entries)
 
-    def add(self, revision: int, key: str, new: Value | None, old: Value | None, ttl_ms: int, old_ttl_ms: int) -> None:
+    def add(
+        self,
+        revision: int,
+        key: str,
+        new: Value | None,
+        old: Value | None,
+        ttl_ms: int,
+        old_ttl_ms: int,
+        is_first_half: bool = False,
+    ) -> None:
         """Record a change. The arguments are as in JournalEntry."""
         size = (len(new) if new else 0) + (len(old) if old else 0)
         if size > _SPLIT_BYTES and new and old:
-            self._append(JournalEntry(self.cause.origin, revision, key, None, old, is_first_half=True), len(old))
+            self.add(revision, key, None, old, 0, 0, is_first_half=True)
             old, size = None, len(new)
-        self._append(JournalEntry(self.cause.origin, revision, key, new, old, ttl_ms, old_ttl_ms), size)
-
-    def _append(self, entry: JournalEntry, records_size: int) -> None:
         self.last += 1
-        self.entries[self.last] = entry
-        self.bytes += ENTRY_BYTES + len(entry.key) + records_size
+        self.entries[self.last] = JournalEntry(
+            self.cause.origin, revision, key, new, old, ttl_ms, old_ttl_ms, is_first_half
+        )
+        self.bytes += ENTRY_BYTES + len(key) + size
         if self._listener is not None:
             self._listener(str(self.last))
             self._listener(_STATE_ROW)
@@ -239,7 +247,10 @@ class _ChangedRows(Mapping[str, Value | None]):
 
 
 def _encode(entry: JournalEntry | None) -> bytes | None:
-    return None if entry is None else _ENTRIES.encode(replace(entry, origin=replace(entry.origin, at=0.0)))
+    if entry is None:
+        return None
+    origin = entry.origin
+    return _ENTRIES.encode(replace(entry, origin=Origin(origin.stamp, origin.user, origin.transaction)))
 
 
 def _size_of(entry: JournalEntry) -> int:
