@@ -46,9 +46,11 @@ def __getattr__(name: str):
 @pytest.fixture
 def add_user(app: str, change_settings, monkeypatch, tmp_path):
     """Set up the site. Return a function that adds a staff member with some of our permissions."""
+    from django.core.checks.registry import registry
     from django.core.management import call_command
     from django.db import connections
 
+    monkeypatch.setattr(registry, "registered_checks", {*registry.registered_checks})  # the apps add their own
     monkeypatch.setitem(connections.settings["default"], "NAME", str(tmp_path / "db"))
     monkeypatch.setitem(connections.settings["default"], "OPTIONS", {"init_command": "PRAGMA synchronous=OFF"})
     before, connections["default"] = connections["default"], connections.create_connection("default")

@@ -5,6 +5,7 @@ import io
 import json
 import re
 from datetime import timedelta
+from itertools import chain
 
 import pytest
 
@@ -21,7 +22,8 @@ from tests.django.test_django_schedules import Worker
 from tests.django.test_django_tasks import enqueue, fail, queue, work  # noqa: F401
 from twisted_kv import Unavailable
 from twisted_kv.blocking import JobQueue
-from twisted_kv.django import get_clerk, task_listing
+from twisted_kv.django import get_clerk
+from twisted_kv.django.task_listing import SEARCHED_TASKS_MAX
 
 pytestmark = pytest.mark.slow
 TASKS, QUEUES, SCHEDULES = (f"/admin/twisted_kv/{name}entry/" for name in ("task", "queue", "schedule"))
@@ -106,7 +108,7 @@ def test_tasks_are_listed_by_state_and_queue(client, tasks, enqueue, queue) -> N
 
 
 @pytest.mark.parametrize("state", ["", "waiting"])
-def test_pages_and_searches_reach_every_task(client, tasks, monkeypatch, state: str) -> None:
+def test_pages_and_searches_reach_every_task(client, tasks, state: str) -> None:
     def walk(**query: str) -> list[list[str]]:
         pages, response = [], client.get(TASKS, {"state": state, **query})
         while True:
@@ -115,17 +117,19 @@ def test_pages_and_searches_reach_every_task(client, tasks, monkeypatch, state: 
                 return pages
             response = client.get(url)
 
-    monkeypatch.setattr(task_listing, "PAGE_TASKS", 3)
-    ids = [tasks.echo.enqueue("Straße" if number % 2 else "road", number).id for number in range(8)]
+    ids = [tasks.echo.enqueue("Straße" if number % 2 else "road", number).id for number in range(104)]
     pages = walk()
-    assert [*map(len, pages)] == [3, 3, 2] and [id for page in pages for id in page] == (
-        ids if state else sorted(ids)[::-1]
-    )
+    assert [*map(len, pages)] == [50, 50, 4] and [*chain(*pages)] == (ids if state else sorted(ids)[::-1])
     assert {id for page in walk(q=" STRASSE echo") for id in page} == {*ids[1::2]}
     assert walk(q=ids[4]) == [[ids[4]]]
-    monkeypatch.setattr(task_listing, "SEARCHED_TASKS_MAX", 2)
-    assert "Only 2 tasks were examined" in client.get(TASKS, {"state": state, "q": "nothing"}).text
-    assert state or {id for page in walk(q="road") for id in page} == {*ids[::2]}
+
+
+def test_a_long_search_continues_on_the_next_page(app: str, client, tasks) -> None:
+    oldest = tasks.echo.enqueue("needle")
+    get_clerk().put_many({f"{app}/task/f{number:031x}": "{}" for number in range(SEARCHED_TASKS_MAX)})
+    page = client.get(TASKS, {"q": "needle"})
+    assert "Only 5000 tasks were examined" in page.text
+    assert [row["id"] for row in rows(client, page.context_data["next_url"])] == [oldest.id]
 
 
 def test_retry_and_cancel_change_only_what_was_shown(client, enqueue, queue) -> None:  # noqa: F811

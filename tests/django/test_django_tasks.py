@@ -5,6 +5,7 @@ import json
 import math
 import sys
 import threading
+import time
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from uuid import uuid4
@@ -26,12 +27,13 @@ from tests.adapters.test_telemetry import recorder  # noqa: F401
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
 from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable, telemetry
 from twisted_kv.blocking import ControllerClerk, JobQueue
-from twisted_kv.client.coordination import job_lookup
-from twisted_kv.django import get_clerk, task_results, task_runs
+from twisted_kv.client.coordination.job_lookup import OVERDUE_JOBS_MAX
+from twisted_kv.django import get_clerk, task_results
 from twisted_kv.django.task_records import TaskCanceled
 from twisted_kv.django.task_runs import REDELIVERIES_MAX, WorkersDied, WorkerSlot, run_job
 from twisted_kv.django.worker import TaskWorker
 from twisted_kv.operations.admin.app_permissions import app_prefixes
+from twisted_kv.state_machine.keys.job_names import job_name
 
 OURS = {"BACKEND": "twisted_kv.django.TaskBackend", "QUEUES": ["default", "mail"]}
 
@@ -183,10 +185,9 @@ def test_a_task_from_version_0_5_runs(app: str, tasks, queue) -> None:
 @pytest.mark.parametrize("old_code", ["lacks the task", "lacks the argument"])
 def test_an_old_worker_leaves_a_task_to_a_new_one(tasks, queue, monkeypatch, old_code: str) -> None:
     result = tasks.double.enqueue(4)
-    monkeypatch.setattr(task_runs, "POSTPONE_SECONDS_MAX", 0.001)
     with monkeypatch.context() as old:
         old.setattr(tasks, "double", None if old_code == "lacks the task" else tasks.fail_patiently)
-        for _ in range(REDELIVERIES_MAX + 2):
+        for _ in range(2):
             deliver(queue.next())
     assert [job.attempts for job in queue.jobs()] == [0]
     deliver(queue.next())
@@ -227,12 +228,18 @@ def test_a_result_follows_what_is_done_to_its_job(enqueue, set_options, queue, p
     assert [error.exception_class for error in cleared.errors] == [TaskCanceled] and cleared.finished_at
 
 
-def test_a_task_in_an_old_backlog_is_not_taken_for_canceled(app: str, tasks, monkeypatch) -> None:
-    results = [tasks.echo.enqueue() for _ in range(3)]
-    assert get_clerk().delete_prefix(f"queue/{{{app}/default}}/id/") == 3  # they expire after a day
-    monkeypatch.setattr(job_lookup, "CLOCK_ERROR_SECONDS", 2 * 86400)
-    monkeypatch.setattr(job_lookup, "OVERDUE_JOBS_MAX", 2)
-    assert [tasks.echo.get_result(each.id).status for each in results] == ["READY"] * 3
+@pytest.mark.slow
+@pytest.mark.parametrize(("older_jobs", "found"), [(1, 1), (OVERDUE_JOBS_MAX, 0)])
+def test_a_task_in_an_old_backlog_is_not_taken_for_canceled(
+    app: str, tasks, queue, older_jobs: int, found: int
+) -> None:
+    result, prefix = tasks.echo.enqueue(), f"queue/{{{app}/default}}/"
+    [job] = queue.jobs()
+    queue.clear()  # and put it back as an old job, whose ID key has expired
+    names = [*[job_name(1, number, None) for number in range(older_jobs)], job_name(2, 0, job.id)]
+    get_clerk().put_many({f"{prefix}value/{name}": job.value for name in names} | {f"{prefix}waiting/{names[-1]}": "0"})
+    assert tasks.echo.get_result(result.id).status == "READY"
+    assert not found or queue.find(result.id) == job
 
 
 def test_a_subclass_of_datetime_works_like_freezeguns(tasks, monkeypatch) -> None:
@@ -355,9 +362,9 @@ def test_signals_are_sent_and_their_errors_do_not_matter(enqueue, caplog) -> Non
 @pytest.mark.parametrize(
     "path", ["os.getpid", "tests.django.shop.tasks.undeclared", "tests.django.shop.tasks.gone", "this.s", "", "."]
 )
-def test_a_message_can_run_only_a_declared_task(tasks, queue, monkeypatch, path: str) -> None:
-    monkeypatch.setattr(task_runs, "UNKNOWN_SECONDS_MAX", 0)
-    queue.put(json.dumps({"id": "1" * 32, "task": path, "queue": "default", "enqueued_at": "2026-01-01T00:00:00Z"}))
+def test_a_message_can_run_only_a_declared_task(tasks, queue, path: str) -> None:
+    message = {"id": "1" * 32, "task": path, "queue": "default", "enqueued_at": "2026-01-01T00:00:00Z"}
+    queue.put(json.dumps(message | {"unknown_since": time.time() - 86401}))
     work()
     assert "InvalidTask" in queue.jobs("failed")[0].error and "this" not in sys.modules
 

@@ -68,6 +68,7 @@ ENTRY_POINTS = (
     "twisted_kv.blocking",
     "twisted_kv.dask",
     "twisted_kv.dramatiq",
+    "twisted_kv.django.admin",
     "twisted_kv.django.apps",
     "twisted_kv.django.management.commands.kvworker",
     "twisted_kv.django.outbox.migrations.0001_initial",

@@ -52,7 +52,7 @@ def crash(context, how):
     if (child := os.fork()) == 0:  # it must neither hide the crash nor outlive it
         time.sleep(1000)
     note_start(context, child)
-    os._exit(3) if how == "exit" else signal.raise_signal(signal.SIGKILL)
+    ctypes.CDLL(None).exit(3) if how == "exit" else signal.raise_signal(signal.SIGKILL)
 
 
 @task
