@@ -23,6 +23,8 @@ lazy from twisted_kv.adapters.shared_names import (
     Delete,
     Enqueue,
     Entry,
+    Event,
+    EventsMissed,
     Get,
     GroupExists,
     GroupFull,
@@ -41,6 +43,7 @@ lazy from twisted_kv.adapters.shared_names import (
     OutcomeUnknown,
     Overloaded,
     Owner,
+    Publish,
     Put,
     QuotaExceeded,
     QuotaStatus,
@@ -48,6 +51,7 @@ lazy from twisted_kv.adapters.shared_names import (
     Scanned,
     StartRefused,
     StoredJob,
+    TopicInfo,
     Transacted,
     TypedEntry,
     Unavailable,
@@ -62,6 +66,9 @@ lazy from twisted_kv.client.coordination.job_queue import Job, JobQueue
 lazy from twisted_kv.client.coordination.live_dict import LiveDict
 lazy from twisted_kv.client.coordination.locks import Lock
 lazy from twisted_kv.client.coordination.once import Once
+lazy from twisted_kv.client.coordination.topic_consumer import ConsumedEvent, Consumer
+lazy from twisted_kv.client.coordination.topic_reader import TopicReader
+lazy from twisted_kv.client.coordination.topics import Topic
 lazy from twisted_kv.client.coordination.watches import KeyWatch
 lazy from twisted_kv.client.typed_clerk import TypedClerk
 
@@ -74,11 +81,15 @@ __all__ = [
     "Closed",
     "Configuration",
     "Conflict",
+    "ConsumedEvent",
+    "Consumer",
     "ControllerClerk",
     "Credentials",
     "Delete",
     "Enqueue",
     "Entry",
+    "Event",
+    "EventsMissed",
     "Get",
     "GroupExists",
     "GroupFull",
@@ -104,6 +115,7 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "Owner",
+    "Publish",
     "Put",
     "QuotaExceeded",
     "QuotaStatus",
@@ -111,6 +123,9 @@ __all__ = [
     "Scanned",
     "StartRefused",
     "StoredJob",
+    "Topic",
+    "TopicInfo",
+    "TopicReader",
     "Transacted",
     "Tx",
     "TypedClerk",

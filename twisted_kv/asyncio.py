@@ -4,7 +4,7 @@
         await clerk.put("k", "v")
 
 The other public names are available here too: ``from twisted_kv.asyncio import Clerk, Lock, Put, Unavailable``. Lease,
-Lock, Once, Watch, LiveDict, JobQueue, Job and Tx are the asyncio versions that this Clerk returns.
+Lock, Once, Watch, LiveDict, JobQueue, Job, Topic and Tx are the asyncio versions that this Clerk returns.
 """
 
 if __name__ == "asyncio":
@@ -23,9 +23,10 @@ else:
     from twisted_kv.adapters.asyncio_client import Clerk, ControllerClerk, Tx
     from twisted_kv.adapters.asyncio_collections import Job, JobQueue, LiveDict
     from twisted_kv.adapters.asyncio_coordination import Lease, Lock, Once, Watch
+    from twisted_kv.adapters.asyncio_topics import ConsumedEvent, Consumer, Topic, TopicReader
     from twisted_kv.adapters.asyncio_typed import TypedClerk
     from twisted_kv.adapters.shared_names import *  # noqa: F403
 
     __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "Lease", "LiveDict", "Lock", "Once", "Tx", "Watch"]
-    __all__ += ["TypedClerk"]
+    __all__ += ["ConsumedEvent", "Consumer", "Topic", "TopicReader", "TypedClerk"]
     __all__ += shared_names.__all__

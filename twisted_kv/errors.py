@@ -250,6 +250,10 @@ class LeaseLost(KVError):
     """A lease, lock or job has expired or was taken away. The write that raises this error had no effect."""
 
 
+class EventsMissed(KVError):
+    """A reader cannot continue, because its next event is no longer kept, or the topic was deleted or restored."""
+
+
 class StartRefused(KVError):
     """A server cannot start with this directory or these options, and changed nothing. Clients never see this error."""
 

@@ -37,6 +37,8 @@ _OTHER_CALLS: Final = ("get_many", "put_many", "delete_many", "delete_prefix", "
 _CALLS_OF_OBJECTS: Final = {
     "JobQueue": ("queue", ("put", "next", "count", "counts", "jobs", "cancel", "retry", "retry_all", "clear")),
     "Job": ("job", ("finish", "give_back", "fail")),
+    "Topic": ("topic", ("publish", "position", "info", "delete")),
+    "ConsumedEvent": ("event", ("finish", "give_back")),
     "Lock": ("lock", ("acquire", "release", "holders")),
 }
 """For each class, the start of its span names, and its methods."""

@@ -16,6 +16,7 @@ import twisted_kv
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
 from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch, pass_result, to_future
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
+from twisted_kv.adapters.asyncio_topics import Topic
 from twisted_kv.adapters.asyncio_typed import TypedClerk
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
@@ -55,7 +56,7 @@ class AsyncioClient(ClientBase[C_co]):
         if self._closed:
             raise closed_error()
         if self._client is None or self._client.loop.is_closed():
-            self._client = LoopClient(asyncio.get_running_loop(), self._make)
+            self._client = LoopClient(asyncio.get_running_loop(), self._make_client)
         return self._check_loop(self._client)
 
     def _check_loop(self, client: LoopClient[C_co]) -> LoopClient[C_co]:
@@ -232,6 +233,11 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         }
         self._validator.queue(name, **options)
         return JobQueue(lambda: self._open_client().wrapped.queue(name, **options))
+
+    @copied_from(twisted_kv.Clerk.topic, "Topic")
+    def topic(self, name: str, *, keep: Seconds | None = None) -> Topic[Any, Value]:
+        self._validator.topic(name, keep=keep)
+        return Topic(name, lambda: self._open_client().wrapped.topic(name, keep=keep))
 
     def typed(self, kind: TypeForm[T]) -> TypedClerk[T]:
         """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.

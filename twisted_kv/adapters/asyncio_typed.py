@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, cast, overload
 
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
+from twisted_kv.adapters.asyncio_topics import Topic
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.optimistic import TransactionWrites
 from twisted_kv.client.typed_clerk import (
     DecodedItems,
@@ -85,3 +87,7 @@ class TypedClerk(TypedView[T]):
     def queue(self, name: str, **options: Unpack[QueueOptions]) -> JobQueue[T]:
         """Return a job queue. A worker marks a job as failed, and skips it, if its value does not match the type."""
         return self._clerk.queue(name, **options).with_codec(self._codec)
+
+    def topic(self, name: str, *, keep: Seconds | None = None) -> Topic[T]:
+        """Return a topic. Reading an event's ``value`` raises WrongType if it does not match the type."""
+        return self._clerk.topic(name, keep=keep).with_codec(self._codec)

@@ -22,6 +22,7 @@ from twisted_kv.adapters import background_loop
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
+from twisted_kv.adapters.blocking_topics import Topic
 from twisted_kv.adapters.blocking_typed import TypedClerk
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
@@ -152,7 +153,7 @@ class BlockingClient(ClientBase[C_co]):
         if self._closed:
             raise closed_error()
         if self._client is None or self._client.loop is not loop:
-            self._client = LoopClient(loop, self._make, is_own_loop=True)
+            self._client = LoopClient(loop, self._make_client, is_own_loop=True)
         return self._client
 
     def _close_client(self, thread: background_loop.LoopThread, done: Callable[[None], object]) -> None:
@@ -493,6 +494,11 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         }
         self._validator.queue(name, **options)
         return JobQueue(self, methodcaller("queue", name, **options))  # can be pickled
+
+    @copied_from(twisted_kv.Clerk.topic, "Topic")
+    def topic(self, name: str, *, keep: Seconds | None = None) -> Topic[Any, Value]:
+        self._validator.topic(name, keep=keep)
+        return Topic(self, name, methodcaller("topic", name, keep=keep))  # can be pickled
 
     def typed(self, kind: TypeForm[T]) -> TypedClerk[T]:
         """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.

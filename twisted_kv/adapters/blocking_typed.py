@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar, Unpack, cast, overload
 
 from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
+from twisted_kv.adapters.blocking_topics import Topic
+from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.optimistic import TransactionWrites
 from twisted_kv.client.typed_clerk import ItemsOptions, PutManyOptions, PutOptions, QueueOptions, TypedEntry, TypedView
 
@@ -76,3 +78,7 @@ class TypedClerk(TypedView[T]):
         Jobs are validated in the Clerk's background thread, so validators must not make blocking calls.
         """
         return self._clerk.queue(name, **options).with_codec(self._codec)
+
+    def topic(self, name: str, *, keep: Seconds | None = None) -> Topic[T]:
+        """Return a topic. Reading an event's ``value`` raises WrongType if it does not match the type."""
+        return self._clerk.topic(name, keep=keep).with_codec(self._codec)

@@ -4,12 +4,13 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any, Generic, cast
 
 from twisted.internet.task import Clock
 
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.signatures import ClientOptions
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.settings.credentials import preload_tls
 from twisted_kv.transport.endpoints import Endpoints
 
@@ -38,6 +39,13 @@ class ClientBase(Generic[C_co]):
         self._validator = self._make(Clock())
         self._client: LoopClient[C_co] | None = None
         self._closed = False
+
+    def _make_client(self, reactor: Any) -> C_co:
+        """Make the Deferred client. It shares what the validator has learned from the calls that make no request."""
+        client: Any = self._make(reactor)
+        if isinstance(self._validator, KeyCalls):
+            client._topic_keeps = self._validator._topic_keeps
+        return cast("C_co", client)
 
     def __getstate__(self) -> dict[str, Any]:
         used = ("_validator", "_client", "_closed", "_thread")

@@ -1,9 +1,11 @@
 """The public names that ``twisted_kv``, ``twisted_kv.asyncio`` and ``twisted_kv.blocking`` have in common."""
 
-from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Publish, Put, Transacted
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.client.coordination.locks import Holders
 from twisted_kv.client.coordination.stored_jobs import StoredJob
+from twisted_kv.client.coordination.topic_reader import Event
+from twisted_kv.client.coordination.topics import TopicInfo
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.quota_usage import QuotaStatus
 from twisted_kv.client.typed_clerk import TypedEntry
@@ -12,6 +14,7 @@ from twisted_kv.errors import (
     BadRequest,
     Closed,
     Conflict,
+    EventsMissed,
     GroupExists,
     GroupFull,
     KeyTooLong,
@@ -50,6 +53,8 @@ __all__ = [
     "Delete",
     "Enqueue",
     "Entry",
+    "Event",
+    "EventsMissed",
     "Get",
     "GroupExists",
     "GroupFull",
@@ -68,6 +73,7 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "Owner",
+    "Publish",
     "Put",
     "QuotaExceeded",
     "QuotaStatus",
@@ -75,6 +81,7 @@ __all__ = [
     "Scanned",
     "StartRefused",
     "StoredJob",
+    "TopicInfo",
     "Transacted",
     "TypedEntry",
     "Unavailable",

@@ -51,6 +51,7 @@ from twisted_kv.state_machine.transactions import (
 lazy from twisted_kv.client.coordination.job_queue import Job, JobQueue
 lazy from twisted_kv.client.coordination.live_dict import LiveDict
 lazy from twisted_kv.client.coordination.once import Once
+lazy from twisted_kv.client.coordination.topics import Topic
 lazy from twisted_kv.client.typed_clerk import TypedClerk
 
 T = TypeVar("T")
@@ -478,6 +479,20 @@ class Clerk(KeyCalls):
                 jobs are no longer delivered in order. The first call on the queue stores the number for all clients.
         """
         return JobQueue(self, self._watch_requests, name, ttl, attempts_max, failed_ttl, partitions)
+
+    def topic(self, name: str, *, keep: Seconds | None = None) -> Topic[Any, Value]:
+        """Return a durable log of events, which any number of readers get in the same order.
+
+        ``await topic.publish("…")`` adds an event. A reader iterates with ``async for event in topic.consumer("a")``,
+        and does each event's work inside ``async with event``.
+
+        Args:
+            name: the topic's name. Clients that use the same name share the topic.
+            keep: the number of seconds for which this Clerk's events are kept, including the events of its
+                transactions. Publishing stores it for clients that do not give one. A new topic keeps events for 7
+                days.
+        """
+        return Topic(self, self._watch_requests, name, keep)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return an automatically updated dictionary of the keys that start with ``prefix``.

@@ -20,6 +20,7 @@ from twisted_kv.client.calls.optimistic import TransactionWrites, Tx
 from twisted_kv.client.calls.value_codecs import Originals, codec_for
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.client.coordination.live_dict import LiveDict
+from twisted_kv.client.coordination.topics import Topic
 from twisted_kv.common.entry import Entry
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.quoting import quote
@@ -116,6 +117,10 @@ class TypedView(Generic[T]):
     ) -> None:
         """Add a job in a transaction, like ``Tx.enqueue``."""
         tx.enqueue(queue, self._codec.encode_changed(value, "", _ORIGINALS.get(tx) or Originals()), delay=delay, id=id)
+
+    def publish_in(self, tx: TransactionWrites, topic: str, value: T, *, keep: Seconds | None = None) -> None:
+        """Add an event in a transaction, like ``Tx.publish``."""
+        tx.publish(topic, self._codec.encode_changed(value, "", _ORIGINALS.get(tx) or Originals()), keep=keep)
 
     def _value_of(self, stored: Value | None, key: str, default: Any = None) -> Any:
         if stored is None:
@@ -271,3 +276,7 @@ class TypedClerk(TypedView[T]):
     def queue(self, name: str, **options: Unpack[QueueOptions]) -> JobQueue[T]:
         """Return a job queue. A worker marks a job as failed, and skips it, if its value does not match the type."""
         return self._clerk.queue(name, **options).with_codec(self._codec)
+
+    def topic(self, name: str, *, keep: Seconds | None = None) -> Topic[T]:
+        """Return a topic. Reading an event's ``value`` raises WrongType if it does not match the type."""
+        return self._clerk.topic(name, keep=keep).with_codec(self._codec)

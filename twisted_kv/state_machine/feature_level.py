@@ -30,6 +30,8 @@ BATCH_LEVEL: Final = 6
 """Cross-group transactions are committed in batches (batch_commands)."""
 JOURNAL_LEVEL: Final = 6
 """Groups have stamps, and shards have journals (journal_commands)."""
+TOPIC_LEVEL: Final = 6
+"""Transactions can publish events (keys/topics)."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

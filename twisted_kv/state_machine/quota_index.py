@@ -18,7 +18,7 @@ NO_QUOTA: Final = 0
 RESTORE_MARKS: Final = "unfinished-restore/"
 """While a restore runs, each group has a key with this prefix (operations/admin/restore_marks)."""
 PROTECTED_PREFIXES: Final = (
-    *[f"{kind}/{{" for kind in ("lock", "semaphore", "election", "once", "queue")],
+    *[f"{kind}/{{" for kind in ("lock", "semaphore", "election", "once", "queue", "topic")],
     *[f"{{redis:{name}}}" for name in ("channels", "listeners", "paged", "waiting")],
     *["mapreduce/", RESTORE_MARKS, "{etcd-"],
 )

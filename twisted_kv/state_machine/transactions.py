@@ -75,7 +75,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     """Reads or changes a key.
 
     Attributes:
-        verb: READ_STEP, READ_LEASE, TRANSACT, or one of ``RULES``.
+        verb: READ_STEP, READ_LEASE, TRANSACT, PUBLISH (keys/topics), or one of ``RULES``.
         text, data: the argument; at most one of them is not None.
         ttl_ms: for a put, the key's time to live; 0: it never expires.
         lease: for a put, the key's lease, or 0. For READ_LEASE, the lease to read, or 0 to list the caller's leases.
@@ -192,7 +192,7 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
         results: one for each executed step. A read gives an Entry or None; a range read gives a list of entries, or
             with ``keys_max`` the number of keys and a list. READ_LEASE gives LeaseFacts, None for an unknown or another
             user's lease, or a list of the caller's lease numbers. A nested transaction gives a TransactionResult, a
-            range deletion the number of keys, and any other step the value of its Done.
+            range deletion the number of keys, PUBLISH the event's number, and any other step the value of its Done.
         revision: the shard's revision after the transaction; 0 if it is cross-shard.
     """
 

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.lock_blocks import transact
-from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
+from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, Publish, encode_transaction
 from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.common.entry import Entry
@@ -110,7 +110,7 @@ class Attempt:
         if len(self.steps) >= STEPS_MAX:
             raise BadRequest(TOO_MANY_PARTS)
         self.steps.append(step)
-        if not isinstance(step, Enqueue) and isinstance(step.key, str):
+        if not isinstance(step, Enqueue | Publish) and isinstance(step.key, str):
             self.written.setdefault(str.__str__(step.key), []).append(step)
 
     def conditions(self) -> list[Condition]:

@@ -16,6 +16,7 @@ from twisted_kv.client.calls.new_counters import transact_with_counters
 from twisted_kv.client.calls.new_jobs import NewJobs, prepare_jobs
 from twisted_kv.client.calls.queue_layouts import KnownQueues
 from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.topic_keeps import TopicKeeps
 from twisted_kv.client.calls.transactions import (
     AnyStep,
     Append,
@@ -24,6 +25,7 @@ from twisted_kv.client.calls.transactions import (
     Get,
     Increment,
     Is,
+    Publish,
     Put,
     PutHash,
     Transacted,
@@ -53,6 +55,7 @@ class KeyCalls(ABC):
 
     def __init__(self, router: Router) -> None:
         self._router = router
+        self._topic_keeps = TopicKeeps()
 
     @cached_property
     def router(self) -> Router:
@@ -183,8 +186,8 @@ class KeyCalls(ABC):
 
         Args:
             when: the conditions to check. If there are none, ``then`` is executed.
-            then: the steps to execute if all conditions hold: up to 50,000 of Put, Append, Delete, Increment, Get and
-                Enqueue.
+            then: the steps to execute if all conditions hold: up to 50,000 of Put, Append, Delete, Increment, Get,
+                Enqueue and Publish.
             otherwise: the steps to execute if a condition does not hold.
 
         If a step is rejected, the call fails and changes nothing. The request and the results are each limited to 16
@@ -192,7 +195,7 @@ class KeyCalls(ABC):
         as ``{42}/stock`` and ``{42}/cart``, are in the same shard.
         """
         try:
-            when, then, otherwise = tuple(when), tuple(then), tuple(otherwise)
+            when, then, otherwise = tuple(when), self._with_keeps(then), self._with_keeps(otherwise)
         except TypeError:
             return fail(WrongType("conditions and steps must be given as lists"))
         has_jobs = False
@@ -312,6 +315,9 @@ class KeyCalls(ABC):
             self._router.leases[lease] = None
             made.callback(lease)
         return made
+
+    def _with_keeps(self, steps: Iterable[AnyStep | Enqueue]) -> tuple[AnyStep | Enqueue, ...]:
+        return tuple([self._topic_keeps.complete(step) if type(step) is Publish else step for step in steps])
 
     def _change(self, change: AnyStep, timeout: float | None) -> Deferred[Any]:
         return transact(self._router, (), (change,), (), timeout).addCallback(_first_result)

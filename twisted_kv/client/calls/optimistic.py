@@ -18,7 +18,7 @@ from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Seconds
 from twisted_kv.client.calls.lock_blocks import Fence
 from twisted_kv.client.calls.new_counters import counter_keys, expand_counters
-from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
+from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Publish, Put
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable, WrongType
@@ -59,6 +59,13 @@ class Held(Protocol):
     def token(self) -> int: ...
 
 
+class Consumed(Protocol):
+    """A consumer's event from any kind of Clerk."""
+
+    @property
+    def attempt(self) -> int: ...
+
+
 class TransactionWrites:
     """Collects a transaction's writes, and executes them together once its function has returned.
 
@@ -73,6 +80,8 @@ class TransactionWrites:
         self._has_ended = False
         self._fences: list[Fence] = []
         self._job_fences: list[JobFence] = []
+        # The events to finish, by their consumer (client/coordination/topic_consumer).
+        self._events: dict[Any, list[Any]] = {}
         self._after_commit: list[Callable[[], object]] = []
 
     def put(
@@ -106,12 +115,23 @@ class TransactionWrites:
         """Add a job to the named queue. ``delay`` and ``id`` work as for ``JobQueue.put``."""
         self._add(Enqueue(queue, value, delay, id))
 
-    def finish(self, job: Held) -> None:
-        """Remove a job from its queue atomically with the transaction's writes, so they apply exactly once.
+    def publish(self, topic: str, value: Value, *, keep: Seconds | None = None) -> None:
+        """Add an event to the named topic. ``keep`` works as for ``Clerk.topic``.
 
-        If the job has been redelivered, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
+        The event gets its number at the commit, so this cannot cause a conflict.
         """
-        self._job_fences.append(self._fence_of(job, "job_fence", "finish takes a job"))
+        self._add(self._attempts._clerk._topic_keeps.complete(Publish(topic, value, keep)))
+
+    def finish(self, job: Held | Consumed) -> None:
+        """Finish a job or a consumer's event atomically with the transaction's writes, so they apply exactly once.
+
+        If it has been redelivered, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
+        """
+        if (consumer := getattr(event := getattr(job, "wrapped", job), "consumer", None)) is not None:
+            self._check_running()
+            self._events.setdefault(consumer, []).append(event)
+        else:
+            self._job_fences.append(self._fence_of(job, "job_fence", "finish takes a job or a consumer's event"))
 
     def require(self, lock: Held) -> None:
         """Commit only if this client still holds the given lock, semaphore or election.
@@ -125,7 +145,7 @@ class TransactionWrites:
         self._add(step)
         self._after_commit.append(after_commit)
 
-    def _fence_of(self, held: Held, method: str, expected: str) -> Any:
+    def _fence_of(self, held: object, method: str, expected: str) -> Any:
         self._check_running()
         make = getattr(getattr(held, "wrapped", held), method, None)
         if make is None:
@@ -152,7 +172,18 @@ class TransactionWrites:
         converts the result to the form that this kind of Clerk uses.
         """
         self._has_ended = True
-        return self._run(lambda: ensureDeferred(self._conclude(commits)))
+        return self._run(lambda: ensureDeferred((self._conclude_events if self._events else self._conclude)(commits)))
+
+    async def _conclude_events(self, commits: bool) -> bool:
+        """Like ``_conclude``. If the transaction fails, its consumers deliver the unfinished events again."""
+        has_failed = True
+        try:
+            is_over = await self._conclude(commits)
+            has_failed = is_over and not commits
+            return is_over
+        finally:
+            for consumer in self._events if has_failed else ():
+                consumer.restart()
 
     async def _conclude(self, commits: bool) -> bool:
         attempts, attempt = self._attempts, self._attempt
@@ -182,6 +213,7 @@ class TransactionWrites:
             await attempts.read(attempt, keys)
             exists = {key: attempt.entries[key] is not None for key in keys}
             attempt.steps = [*chain(*expand_counters(attempt.steps, exists))]
+        self._job_fences += [consumer.fence(events) for consumer, events in self._events.items()]
         for steps in [await self._steps_to_finish(fence) for fence in self._job_fences]:
             for step in steps:
                 attempt.add(step)

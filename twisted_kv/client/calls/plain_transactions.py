@@ -7,7 +7,18 @@ import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.calls.transactions import (
+    AnyStep,
+    Append,
+    Delete,
+    Enqueue,
+    Get,
+    Increment,
+    Is,
+    Publish,
+    Put,
+    Transacted,
+)
 from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest
 
@@ -21,6 +32,7 @@ _STEPS: Final[Mapping[str, type[AnyStep | Enqueue]]] = {
     "increment": Increment,
     "get": Get,
     "enqueue": Enqueue,
+    "publish": Publish,
 }
 
 
@@ -74,8 +86,8 @@ def _step(part: Mapping[str, Any], location: str) -> AnyStep | Enqueue:
         raise BadRequest(f"{location} cannot have 'key': {names[0]} has it")
     kind = _STEPS[names[0]]
     fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, location)
-    needed = {"key", "value"} if kind in (Put, Append, Enqueue) else {"key"}
-    optional = {Increment: {"by", "ttl"}, Put: {"ttl"}, Enqueue: {"delay", "id"}}.get(kind, set())
+    needed = {"key", "value"} if kind in (Put, Append, Enqueue, Publish) else {"key"}
+    optional = {Increment: {"by", "ttl"}, Put: {"ttl"}, Publish: {"keep"}, Enqueue: {"delay", "id"}}.get(kind, set())
     _check_fields(fields, needed, optional, location)
     return kind(fields.pop("key"), **fields)
 

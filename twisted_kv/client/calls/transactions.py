@@ -12,11 +12,13 @@ from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.common.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
+    KeyTooLong,
     KVError,
     ValueTooLarge,
     WrongType,
     by_name,
 )
+from twisted_kv.state_machine.keys.topics import PUBLISH, is_head
 from twisted_kv.state_machine.keys.transaction_checks import check_part
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key
 from twisted_kv.state_machine.rows import Value
@@ -109,6 +111,22 @@ class Enqueue(msgspec.Struct, frozen=True):
     id: str | None = None
 
 
+class Publish(msgspec.Struct, frozen=True):
+    """A transaction step that adds an event to a topic. Its result is the event's number.
+
+    A topic's keys use its name as their tag. ``keep`` works as for ``Clerk.topic``.
+    """
+
+    topic: str
+    value: Any
+    keep: Seconds | None = None
+
+    @property
+    def key(self) -> str:
+        """The key that numbers the topic's events."""
+        return head_key(self.topic)
+
+
 class Transacted(msgspec.Struct, frozen=True):
     """The result of a transaction. It is truthy if the conditions held.
 
@@ -126,7 +144,7 @@ class Transacted(msgspec.Struct, frozen=True):
         return self.succeeded
 
 
-AnyStep = Put | Append | Delete | Increment | Get
+AnyStep = Put | Append | Delete | Increment | Get | Publish
 """A step on one key."""
 
 _VERBS: Final[dict[type, str]] = {Put: PUT, Append: "a", PutHash: "h", Delete: DELETE, Increment: "i", Get: "g"}
@@ -188,6 +206,8 @@ def _about_key(part: object) -> str:
 
     A step number alone would not help callers of ``put_many`` or ``transaction``, who never see the list of steps.
     """
+    if isinstance(part, Publish):
+        return f" for the topic {part.topic!r}" if check_key(part.topic) is None else ""
     key: Any = getattr(part, "key", None)
     return f" for the key {key!r}" if check_key(key) is None else ""
 
@@ -232,9 +252,12 @@ def _steps(step: AnyStep) -> Sequence[Step]:
 
 
 def _step(step: AnyStep) -> Step:
+    if type(step) is Publish:
+        return Step(PUBLISH, step.key, *_text_or_data(step.value), 0 if step.keep is None else to_ms(step.keep, "keep"))
     verb = _VERBS.get(type(step))
     if verb is None:
-        raise WrongType(f"a step must be a Put, Append, Delete, Increment, Get or Enqueue, not {type(step).__name__}")
+        kinds = "Put, Append, Delete, Increment, Get, Enqueue or Publish"
+        raise WrongType(f"a step must be a {kinds}, not {type(step).__name__}")
     key = plain_text(step.key)
     if isinstance(step, Increment):
         return Step(verb, key, str(_whole(step.by)))
@@ -276,7 +299,7 @@ def _result(step: AnyStep, result: Any) -> Any:
 
 
 def queue_prefix(kind: str, name: str) -> str:
-    """Return the key prefix of a lock or queue.
+    """Return the key prefix of a lock, queue or topic.
 
     Raises:
         WrongType, BadRequest: the name is invalid.
@@ -292,3 +315,10 @@ def queue_prefix(kind: str, name: str) -> str:
     if refused is not None:
         raise by_name(refused.error, refused.text)
     return f"{kind}/{{{str.__str__(name)}}}/"
+
+
+def head_key(topic: str) -> str:
+    """Return the key that numbers a topic's events. Raises WrongType or BadRequest if the name is invalid."""
+    if not is_head(key := queue_prefix("topic", topic) + "events/"):
+        raise KeyTooLong("the name of the topic is too long")
+    return key

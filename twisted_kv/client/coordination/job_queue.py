@@ -72,6 +72,11 @@ ANSWER_SECONDS: Final = 0.01
 """The wait for a take outlasts its request's timeout by this much, because the request's error is more specific."""
 
 
+def retry_delay(attempt: int) -> float:
+    """Return the delay after an attempt has raised an exception."""
+    return min(2.0 ** min(attempt - 1, 30), DELAY_SECONDS_MAX)
+
+
 def reason_to_give_back(error: BaseException | str | JobError | None) -> JobError:
     """Return the error to record for a job that is given back. It defaults to the exception being handled."""
     return describe_error((sys.exception() or "the worker has given the job back") if error is None else error)
@@ -200,7 +205,7 @@ class Job(Generic[V, W]):
             return self.finish()
         # If the worker was cancelled or interrupted, the attempt counts too, because the job may have hung.
         has_failed = issubclass(kind, Exception) and not issubclass(kind, CancelledError)
-        delay = min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX) if has_failed else 0.0
+        delay = retry_delay(self.attempt) if has_failed else 0.0
         failure = reason_to_give_back(error) if self._is_last_attempt else None
         timeout = min(RELEASE_SECONDS, self._queue._clerk.timeout)
         return self._give_back(delay, failure, None, timeout).addErrback(self._log_unstored)

@@ -6,7 +6,7 @@ from typing import Final
 from twisted_kv.common.constants import REDIS_PREFIXES
 from twisted_kv.errors import BadRequest
 
-OBJECT_KINDS: Final = ("lock", "semaphore", "election", "once", "queue")
+OBJECT_KINDS: Final = ("lock", "semaphore", "election", "once", "queue", "topic")
 """The keys of the coordination object NAME begin with ``KIND/{NAME}``."""
 REDIS_CHANNELS: Final = "{redis:channels}"
 MAPREDUCE: Final = "mapreduce"

@@ -118,7 +118,8 @@ class TransactionHandlers(GroupBase):
                 part = TRANSACTIONS.decode(step.part)
                 yield len(step.part)
             else:
-                part = yield from check_steps(None, step.part, configuration.value_bytes_max, len(configuration.shards))
+                limits = configuration.value_bytes_max, len(configuration.shards)
+                part = yield from check_steps(None, step.part, *limits, level=self._machine.level)
             if isinstance(part, ErrorOutcome):
                 return part
             parts = part.when + part.then + part.otherwise

@@ -92,7 +92,7 @@ def check_composite(
             yield len(bulk.values) * KEY_WORK + len(operation.value or "")
         elif operation.verb in TRANSACTION_VERBS:
             key = operation.key if operation.verb == TRANSACT else None
-            checked = yield from check_steps(key, operation.value, value_bytes_max, shards)
+            checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=machine.level)
             if isinstance(checked, ErrorOutcome):
                 return checked
             write.extents[index] = extent_of(checked, key)

@@ -5,9 +5,10 @@ The keys and the quotas can change while the command is on its way into the log,
 
 from twisted_kv.common.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
+from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL, TOPIC_LEVEL
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.records import revision_in
+from twisted_kv.state_machine.keys.topics import TOPICS
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.state_machine.shards.shard_table import ShardTable
@@ -23,10 +24,11 @@ def collection_of(key: str) -> str:
     return key.partition(REDIS_PAGE_MARK)[0] if key.startswith(REDIS_PREFIXES) else key
 
 
-def can_evict(key: str, keys: KeyTable, index: QuotaIndex) -> bool:
+def can_evict(key: str, keys: KeyTable, index: QuotaIndex, level: int = TOPIC_LEVEL) -> bool:
     """Return whether a key belongs to a cache, and is neither attached to a lease nor locked by a transaction."""
     is_locked = bool(keys.locks.rows) and key in keys.locks.locked
-    return index.may_evict(key) and not keys.expiries.lease_of(key) and not is_locked
+    is_ordinary = level < TOPIC_LEVEL and key.startswith(TOPICS) and index.id_of(key) in index.caches
+    return (is_ordinary or index.may_evict(key)) and not keys.expiries.lease_of(key) and not is_locked
 
 
 def evict_keys(command: EvictKeys, shard_table: ShardTable, index: QuotaIndex, level: int) -> Work[Done]:
@@ -46,7 +48,8 @@ def evict_keys(command: EvictKeys, shard_table: ShardTable, index: QuotaIndex, l
             record = keys.record(key)
             collection = collection_of(key) if level >= SAFE_DEFAULTS_LEVEL else key.partition(REDIS_PAGE_MARK)[0]
             is_needed = collection != key and collection in keys and collection not in chosen
-            if record is not None and revision_in(record) == revision and can_evict(key, keys, index) and not is_needed:
+            is_unchanged = record is not None and revision_in(record) == revision
+            if is_unchanged and can_evict(key, keys, index, level) and not is_needed:
                 chosen[key] = None
             yield STEP_WORK
         yield from contents.delete_keys(chosen)

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, ResolveBatch, fence_id, is_batch
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, ResolveBatch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -41,6 +41,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
+from twisted_kv.state_machine.feature_level import BATCH_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.evictions import evict_keys
@@ -487,12 +488,15 @@ class GroupMachine:
         return copy is not None and is_frozen(copy.state)
 
     def has_batch_rows(self, shard: int, num: int) -> bool:
-        """Return whether the shard copy (shard, num) has rows that a group below BATCH_LEVEL cannot read."""
+        """Return whether the shard copy (shard, num) has rows that a group below BATCH_LEVEL cannot read.
+
+        Any open transaction counts, if it may have a step that such a group does not know.
+        """
         if (copy := self.shard_table.find(shard, num)) is None:
             return False
         keys = copy.unchecked.keys
         ids = (*keys.locks.rows, *keys.coordinated.rows)
-        return keys.journal.last > 0 or any(is_batch(id_) or id_ == fence_id(shard) for id_ in ids)
+        return keys.journal.last > 0 or (bool(ids) and self.level >= BATCH_LEVEL)
 
     def destination_of(self, shard: int, num: int) -> ShardOwner | None:
         """Return the group to which the shard copy (shard, num) is moving, or None if it is absent or not outgoing."""

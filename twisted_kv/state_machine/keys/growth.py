@@ -1,8 +1,9 @@
 """Decides which writes a group refuses when it is *full* or a quota is *exhausted* (docs/operate/memory.md).
 
 A write is rejected if it increases the total size of the keys that it names. While the group or quota still has
-*reserve* memory, locks and the bookkeeping keys of queues are not counted, so that programs can still coordinate and
-finish their jobs. Even without a reserve, the keys of an existing job may grow enough to fail or delay it.
+*reserve* memory, locks and the bookkeeping keys of queues and topics are not counted, so that programs can still
+coordinate and finish their jobs. Even without a reserve, the keys of an existing job may grow enough to fail or delay
+it.
 
 All members must make the same decision, so these rules belong to a feature level. Only the leader estimates real memory
 use (replica/tasks/memory_watch and quota_watch).
@@ -18,8 +19,9 @@ import msgspec
 
 from twisted_kv.errors import FULL_TEXT, QUOTA_TEXT
 from twisted_kv.state_machine.commands import ErrorOutcome, SetFull
-from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
+from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL, TOPIC_LEVEL
 from twisted_kv.state_machine.keys.records import value_size
+from twisted_kv.state_machine.keys.topics import NUMBER_DIGITS, PUBLISH
 from twisted_kv.state_machine.operations import PUT, size_of
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import SetQuotaUsage
@@ -30,6 +32,7 @@ NEW_KEY_BYTES: Final = 256
 """The overhead that is counted for each key, in addition to its name and value."""
 _COORDINATION_KEY: Final = re.compile(r"(lock|semaphore|election|once)/\{|queue/\{[^{}]+\}/(?!value/)")
 """These keys are recognized by name, so that the locks and workers of older clients keep working too."""
+_CONSUMER_KEY: Final = re.compile(r"topic/\{[^{}]+\}/(consumers|claims)/")
 _JOB_KEY: Final = re.compile(
     r"(queue/\{[^{}]+\}/)(?:value|waiting|running|worker|delayed|failed-value|(failed)/[^/]*)/([^/]+)"
 )
@@ -120,12 +123,19 @@ class GrowthLimits:
             level: the group's feature level.
         """
         steps = [step for step in transaction.parts() if isinstance(step, Step) and step.key in changed]
+        # No step names the key of a new event.
+        heads = {step.key for step in steps if step.verb == PUBLISH}
+        events = {key: None for key in changed if key[:-NUMBER_DIGITS] in heads} if heads else {}
+        steps += [Step(PUT, key) for key in events]
+
+        def stored(key: str) -> Value | None:
+            return None if key in events else record_of(key)
 
         def grown_key(own: Sequence[Step], has_reserve: bool | None) -> str | None:
             """Return the key that grows most, if the keys of these steps grow in total."""
-            exempt = {step.key for step in own if _uses_reserve(step)} if has_reserve else ()
+            exempt = {step.key for step in own if _uses_reserve(step, level)} if has_reserve else ()
             keys = [step.key for step in own if step.key not in exempt]
-            growth = {key: _size(key, changed[key]) - _size(key, record_of(key)) for key in keys}
+            growth = {key: _size(key, changed[key]) - _size(key, stored(key)) for key in keys}
             total = sum(growth.values())
             if total > 0 and level >= SAFE_DEFAULTS_LEVEL:
                 total -= _allowed_job_growth(growth, changed, record_of)
@@ -155,7 +165,9 @@ def _refusal(text: str) -> ErrorOutcome:
     return ErrorOutcome("Unavailable", text)
 
 
-def _uses_reserve(step: Step) -> bool:
+def _uses_reserve(step: Step, level: int) -> bool:
+    if level >= TOPIC_LEVEL and _CONSUMER_KEY.match(step.key):
+        return True
     return (step.verb == PUT and step.lacks_values) or _COORDINATION_KEY.match(step.key) is not None
 
 

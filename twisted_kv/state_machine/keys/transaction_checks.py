@@ -10,11 +10,13 @@ from typing import Any, Final
 from twisted_kv.common.codec import Malformed
 from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import ErrorOutcome, Operation
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, TOPIC_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.footprints import FootprintSet, footprint_of
 from twisted_kv.state_machine.keys.jobs import check_job_change
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS_MAX, check_lease_change
+from twisted_kv.state_machine.keys.topics import PUBLISH, is_head
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     DELETE,
@@ -50,6 +52,8 @@ CROSS_SHARD: Final = "a transaction with keys of several shards"
 _EMPTY: Final = ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
 _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
+_NO_TOPICS: Final = ErrorOutcome("BadRequest", f"topics need feature level {TOPIC_LEVEL}: upgrade all servers")
+_NO_HEAD: Final = ErrorOutcome("BadRequest", "the key is not the head of a topic, or the topic's name is too long")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
 """Above this size, a transaction's conditions and steps are counted before it is decoded: it could have millions."""
 _CHECKED_AT_ONCE: Final = MACHINE_SETTINGS.step_work // STEP_WORK
@@ -73,13 +77,19 @@ def check_request(operation: Operation, value_bytes_max: int) -> ErrorOutcome | 
 
 
 def check_steps(
-    key: str | None, encoded: Any, value_bytes_max: int, shards: int, only_reads: bool = False
+    key: str | None,
+    encoded: Any,
+    value_bytes_max: int,
+    shards: int,
+    only_reads: bool = False,
+    level: int = FEATURE_LEVEL,
 ) -> Work[Transaction | ErrorOutcome]:
     """Return a decoded transaction, or why it must not be executed.
 
     Args:
         key: any key of the shard to which it was sent; None: it is cross-shard.
         shards: the number of shards of the cluster; 0: unknown.
+        level: the group's feature level.
     """
     try:
         if isinstance(encoded, bytes) and len(encoded) > _DECODED_AT_ONCE_BYTES:
@@ -93,6 +103,8 @@ def check_steps(
     parts: list[Condition | Step] = []
     if not _flatten(transaction, parts):
         return _TOO_DEEP
+    if level < TOPIC_LEVEL and any(type(part) is Step and part.verb == PUBLISH for part in parts):
+        return _NO_TOPICS
     refused = yield from _first_refusal(parts, partial(_check_some, key, value_bytes_max, shards, only_reads))
     if refused is None and key is None:
         refused = yield from check_cross_shard_limits(transaction, len(encoded), shards)
@@ -211,7 +223,7 @@ def _check_condition(condition: Condition) -> ErrorOutcome | None:
 
 
 def _check_step(step: Step, value_bytes_max: int) -> ErrorOutcome | None:
-    if not 0 <= step.ttl_ms <= TTL_MS_MAX or (step.ttl_ms and step.verb != PUT):
+    if not 0 <= step.ttl_ms <= TTL_MS_MAX or (step.ttl_ms and step.verb not in (PUT, PUBLISH)):
         return ErrorOutcome("BadRequest", "only a put can have a time to live, and of at most 100 years")
     if not 0 <= step.lease <= LEASE_MAX or (step.lease and (step.ttl_ms or step.verb not in (PUT, READ_LEASE))):
         return ErrorOutcome("BadRequest", "only a put can have a lease, and then no time to live")
@@ -227,7 +239,10 @@ def _check_step(step: Step, value_bytes_max: int) -> ErrorOutcome | None:
             return ErrorOutcome("BadRequest", "only keys of a range that is read can be ordered by their age")
     if step.verb in READ_VERBS:
         return check_key(step.key)
-    return validate_write(step.verb, step.key, step.data if step.text is None else step.text, value_bytes_max)
+    value = step.data if step.text is None else step.text
+    if step.verb == PUBLISH:
+        return validate_write(PUT, step.key, value, value_bytes_max) or (None if is_head(step.key) else _NO_HEAD)
+    return validate_write(step.verb, step.key, value, value_bytes_max)
 
 
 def _check_end(part: Condition | Step) -> ErrorOutcome | None:

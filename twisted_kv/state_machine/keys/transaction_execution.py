@@ -17,6 +17,7 @@ from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
 from twisted_kv.state_machine.keys.records import entry_of, make_record, next_record, numbers_of, value_in
+from twisted_kv.state_machine.keys.topics import PUBLISH, Head, event_key, parse_head
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import PUT, RULES, size_of, total_size
 from twisted_kv.state_machine.quoting import quote
@@ -299,6 +300,8 @@ class _Execution:
         result: Any
         if step.verb == READ_LEASE:
             result = yield from self._lease(step.lease)
+        elif step.verb == PUBLISH:
+            result = yield from self._publish(step)
         elif step.end is None and step.verb == READ_STEP:
             result = self._entry(step.key, step.lacks_values)
             self._keys.note_read(step.key)
@@ -387,6 +390,16 @@ class _Execution:
         if isinstance(outcome.value, (str, bytes)):
             self._count_result(size_of(outcome.value))
         return outcome.value
+
+    def _publish(self, step: Step) -> Work[int]:
+        record = self._record(step.key)
+        if (old := parse_head(None if record is None else value_in(record))) is None:
+            raise _StepRefused("WrongType", f"{quote(step.key)}: the value is not the head of a topic")
+        head = Head(old.last + 1, step.ttl_ms or old.keep_ms)
+        yield from self._change(Step(PUT, step.key, head.encode()))
+        yield from self._change(Step(PUT, event_key(step.key, head.last), step.text, step.data, head.keep_ms))
+        yield STEP_WORK
+        return head.last
 
     def _record(self, key: str) -> Value | None:
         if key in self.changed:
