@@ -108,8 +108,8 @@ class StoredEvents:
         self.head = head
         self._end = head + ":"  # the character after the digits
 
-    async def page(self, after: Position, count: int, timeout: float | None) -> list[Entry]:
-        """Return up to ``count`` events that directly follow a position.
+    async def page(self, after: Position, count: int, timeout: float | None) -> tuple[Position, list[Entry]]:
+        """Return a position with its revision, if that is known, and up to ``count`` events that directly follow it.
 
         Raises:
             EventsMissed: the next event is gone, or the position is from another history of the topic.
@@ -117,8 +117,8 @@ class StoredEvents:
         own = Step(READ_STEP, event_key(self.head, after.number), lacks_values=True)
         following = Step(READ_STEP, event_key(self.head, after.number + 1), end=self._end, keys_max=count)
         head, previous, (_, found) = await self._read(timeout, own, following)
-        is_reused = after.revision and previous is not None and Entry(*previous).created != after.revision
-        if is_reused or after.number > head.last:
+        revision = after.revision if previous is None else Entry(*previous).created
+        if after.revision not in (0, revision) or after.number > head.last:
             raise EventsMissed(f"the topic {self.name!r} was deleted or restored after event {after.number} was read")
         entries = []
         for number, stored in zip(range(after.number + 1, head.last + 1), found, strict=False):
@@ -127,7 +127,7 @@ class StoredEvents:
             entries.append(entry)
         if not entries and head.last > after.number:
             raise EventsMissed(f"event {after.number + 1} of the topic {self.name!r} has expired or was deleted")
-        return entries
+        return Position(after.number, revision), entries
 
     async def bounds(self, timeout: float | None) -> tuple[int, Head]:
         """Return the number of the oldest kept event, or of the next event if none is kept, and the head.
@@ -239,7 +239,7 @@ class EventCursor:
         while True:
             after = self.position or Position((await self._events.bounds(None))[0] - 1)
             try:
-                entries = await self._events.page(after, self._page_events, None)
+                after, entries = await self._events.page(after, self._page_events, None)
                 break
             except ValueTooLarge:
                 if self._page_events == 1:

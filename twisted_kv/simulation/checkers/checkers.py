@@ -68,6 +68,7 @@ KEYS_EXPIRE: Final = "keys expire"
 WATCHES: Final = "complete watches"
 LEASES: Final = "leases last"
 LOCKS: Final = "locks exclude"
+EVENTS: Final = "events in order"
 SCAN_RESULTS: Final = "scan results"
 CALLS_RETURN: Final = "calls return"
 READABLE: Final = "readable"
@@ -139,6 +140,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     WATCHES: "a watch returns every change once and in order, or says that it begins again with the present state",
     LEASES: "the keys of a lease exist as long as its client believes in the lease",
     LOCKS: "a lock or a job has one holder, a semaphore not too many; tokens grow, and a former holder commits nothing",
+    EVENTS: "readers get every event of a topic in order, and a consumer finishes each one once",
     SCAN_RESULTS: "a scan returns sorted keys without duplicates, and none that was never written",
     CALLS_RETURN: "every call returns, also if its Clerk is closed",
     READABLE: "all keys can be read after the faults have ended",

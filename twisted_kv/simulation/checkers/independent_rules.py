@@ -18,7 +18,7 @@ Part = tuple[str, str, str | None]
 
 _LOWEST, _HIGHEST = -(2**63), 2**63 - 1
 
-RIGHTS: Final = {"r": "r", "p": "w", "a": "w", "d": "w", "h": "rw", "i": "rw", "l": "w", "j": "rw", "z": "rw"}
+RIGHTS: Final = {"r": "r", **dict.fromkeys("padle", "w"), **dict.fromkeys("hijz", "rw")}
 """The permissions that each verb needs: read, write or both. The verb "r" stands for every read."""
 ENDS_TTL: Final = "pd"
 """The operations that clear a key's expiry."""
@@ -120,6 +120,7 @@ def room_needed(key: str, value: Any, has_reserve: bool) -> int:
     kind, _, rest = key.partition("/{")
     is_job = kind == "queue" and rest.partition("}")[2].startswith("/value/")
     is_spared = has_reserve and rest and kind in ("lock", "semaphore", "election", "once", "queue") and not is_job
+    is_spared = is_spared or (has_reserve and kind == "topic" and ("}/consumers/" in rest or "}/claims/" in rest))
     return 0 if value is None or is_spared else 256 + len(key.encode()) + len(_to_bytes(value))
 
 

@@ -42,6 +42,7 @@ from twisted_kv.state_machine.transactions import (
 
 FULL: Final = ErrorOutcome("Unavailable", "")
 _ANY_BYTES: Final = 1 << 30
+_WEEK_MS: Final = 604_800_000
 _ORDERS: Final = {"=": (0,), "!=": (-1, 1), "<": (-1,), ">": (1,)}
 
 
@@ -338,7 +339,9 @@ class ModelKeys:
         marked = {step.key for step in steps if has_reserve and step.verb == "p" and step.lacks_values}
         by_job: Counter[str] = Counter()
         existing, has_long_error = set(), False
-        for key in {step.key for step in steps} - marked:
+        heads = tuple([step.key for step in steps if step.verb == "e"])
+        events = {key for key in self.present if key.startswith(heads) and key not in before} if heads else set()
+        for key in {step.key for step in steps} - marked | events:
             old, new = before.get(key, _ABSENT), self.present.get(key, _ABSENT)
             job, old_room = job_of_key(key), room_needed(key, old.value, has_reserve)
             by_job[job] += room_needed(key, new.value, has_reserve) - old_room
@@ -534,6 +537,8 @@ class ModelKeys:
     def _execute_step(self, step: Step, value_bytes_max: int, caller: str) -> Any:
         if step.verb == "q":
             return self._lease_facts(step.lease, caller)
+        if step.verb == "e":
+            return self._publish(step, value_bytes_max, caller)
         if step.end is not None:
             entries = [self.entry(key) for key in self._between(step.key, step.end)]
             if step.verb == "g":
@@ -552,6 +557,17 @@ class ModelKeys:
         if step.lease or step.ttl_ms:
             self.present[step.key] = self.present[step.key]._replace(ttl_ms=step.ttl_ms, lease=step.lease)
         return old if step.tells_old else result
+
+    def _publish(self, step: Step, value_bytes_max: int, caller: str) -> int:
+        try:
+            last, keep_ms = map(int, (self.present.get(step.key, _ABSENT).value or f"0 {_WEEK_MS}").split())
+        except ValueError:
+            raise _OperationRefused("WrongType") from None
+        number, keep_ms = last + 1, step.ttl_ms or keep_ms
+        self._change("p", step.key, f"{number} {keep_ms}", _ANY_BYTES)
+        event = Step("p", step.key + str(number).zfill(16), step.text, step.data, keep_ms)
+        self._execute_step(event, value_bytes_max, caller)
+        return number
 
     def _between(self, start: str, end: str) -> Sequence[str]:
         return sorted(key for key in self.present if start <= key < end)

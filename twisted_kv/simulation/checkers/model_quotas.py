@@ -13,7 +13,7 @@ from twisted_kv.state_machine.transactions import Condition, Step
 
 _OVERHEAD_BYTES: Final = 250
 _REDIS_KEY: Final = re.compile(r"\{?redis:")
-_LOCK_OR_JOB: Final = re.compile(r"(lock|semaphore|election|once|queue)/\{")
+_LOCK_OR_JOB: Final = re.compile(r"(lock|semaphore|election|once|queue|topic)/\{")
 
 
 def quota_of(key: str, quotas: Sequence[Quota]) -> Quota | None:

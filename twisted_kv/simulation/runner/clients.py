@@ -11,6 +11,7 @@ from twisted_kv.operations.admin.backup_directory import Archive
 from twisted_kv.simulation.checkers.checkers import (
     ARCHIVED,
     CALLS_RETURN,
+    EVENTS,
     FAILURE_STAYS,
     KEYS_EXPIRE,
     LEASES,
@@ -69,6 +70,7 @@ from twisted_kv.simulation.workloads.keys import (
     with_reads,
 )
 from twisted_kv.simulation.workloads.queues import PARTITIONED_SHARE, JobRecords, QueueClient
+from twisted_kv.simulation.workloads.topics import SHORT_KEEP_SHARE, EventRecords, TopicClient
 from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.world import World, between, chance, one_of
 from twisted_kv.state_machine.configuration import shard_of
@@ -96,6 +98,7 @@ _CHECKERS: Final[dict[type, str]] = {
     LeaseClient: LEASES,
     LockClient: LOCKS,
     QueueClient: LOCKS,
+    TopicClient: EVENTS,
     Bystander: FAILURE_STAYS,
     SnapshotClient: SERIALIZABLE,
     OtherRangeClient: WATCHES,
@@ -214,7 +217,7 @@ class RunClients:
         return (client for client in clients if not self._shape.is_short or chance(random, SHORT_RUN_SHARE))
 
     def _make_coordinating_clients(self) -> Iterator[Actor]:
-        """Yield clients that use watches, leases, transactions over ranges, locks and a queue."""
+        """Yield clients that use watches, leases, transactions over ranges, locks, a queue and a topic."""
         if not self._shape.coordination or self._users is not None:
             return
         model = self._cluster.checker.migrations.model
@@ -237,6 +240,10 @@ class RunClients:
         )
         for number in range(2):
             yield QueueClient(self._context(f"worker-{number}"), SHARED_TAG, LEASED_TAGS[1], records)
+        expires = chance(self._world.random_for("retention"), SHORT_KEEP_SHARE)
+        events = EventRecords(lambda: bool(model.rolled_back), expires)
+        for number in range(2):
+            yield TopicClient(self._context(f"publisher-{number}", number), SHARED_TAG, LEASED_TAGS[1], events)
 
     def _make_cross_shard_clients(self) -> Iterator[Actor]:
         """Yield clients with transactions over several shards."""

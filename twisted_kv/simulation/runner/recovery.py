@@ -46,6 +46,8 @@ from twisted_kv.simulation.workloads.fenced_writes import PREFIX as FENCED_PREFI
 from twisted_kv.simulation.workloads.keys import BULK_PREFIX
 from twisted_kv.simulation.workloads.queues import PREFIX as QUEUE_PREFIX
 from twisted_kv.simulation.workloads.queues import QueueClient
+from twisted_kv.simulation.workloads.topics import PREFIX as TOPIC_PREFIX
+from twisted_kv.simulation.workloads.topics import TopicClient
 from twisted_kv.simulation.world.world import World, one_of, shuffled
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -167,8 +169,8 @@ class RecoveryPhase:
         self.wait_for_calls(actors)
         self.join_all_groups()
         self._wait_until_settled(healed, "after the faults")
-        if any(isinstance(actor, QueueClient) for actor in actors):
-            self._delete_job_ids()
+        if any(isinstance(actor, QueueClient | TopicClient) for actor in actors):
+            self._delete_lasting_keys()
         self._wait_until(lambda: not self._expiring_groups(healed), KEYS_EXPIRE, "keys have not expired")
         self._wait_for_changes(watchers)
         self._read_all_keys()
@@ -261,12 +263,13 @@ class RecoveryPhase:
         machines = {gid: self._cluster.machine(names[0]) for gid, names in healed.items() if gid != CONTROLLERS}
         return [gid for gid, machine in machines.items() if machine.next_deadline() is not None]
 
-    def _delete_job_ids(self) -> None:
-        """Delete the ID keys of jobs, which would expire only after a day."""
+    def _delete_lasting_keys(self) -> None:
+        """Delete the ID keys of jobs and the events of topics, which would expire only after days."""
 
         async def delete() -> None:
             keys = [key async for key in self._auditor.keys(QUEUE_PREFIX, timeout=RECOVERY_SECONDS) if "}/id" in key]
             await self._auditor.delete_many([key for key in keys if "}/idle/" not in key], timeout=RECOVERY_SECONDS)
+            await self._auditor.delete_prefix(TOPIC_PREFIX, timeout=RECOVERY_SECONDS)
 
         failures: list[Failure] = []
         deleting = ensureDeferred(delete()).addErrback(failures.append)
@@ -324,7 +327,7 @@ class RecoveryPhase:
                 order = [*([] if after is None else [after]), *chunk.keys]
                 if order != sorted(set(order)) or any(
                     key not in calls
-                    and not key.startswith((CROSS_SHARD_PREFIX, BULK_PREFIX, QUEUE_PREFIX, FENCED_PREFIX))
+                    and not key.startswith((CROSS_SHARD_PREFIX, BULK_PREFIX, QUEUE_PREFIX, FENCED_PREFIX, TOPIC_PREFIX))
                     for key in chunk.keys
                 ):
                     self._add_violation(

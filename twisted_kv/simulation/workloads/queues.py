@@ -11,6 +11,7 @@ from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.optimistic import Tx
@@ -180,10 +181,14 @@ class QueueClient(ClerkOwner):
             self._records.finished[job.value] = min(job.token, self._records.finished.get(job.value, job.token))
 
     async def _for_a_while(self, call: Deferred[Any]) -> Any:
-        """Return the result of a call, but cancel the call if it takes longer than a random time."""
-        timer = self._clock.callLater(between(self._random, *WAIT_SECONDS), call.cancel)
-        try:
-            return await call
-        finally:
-            if timer.active():
-                timer.cancel()
+        return await for_a_while(call, self._clock, between(self._random, *WAIT_SECONDS))
+
+
+async def for_a_while(call: Deferred[Any], clock: IReactorTime, seconds: float) -> Any:
+    """Return the result of a call, but cancel the call if it takes longer than ``seconds``."""
+    timer = clock.callLater(seconds, call.cancel)
+    try:
+        return await call
+    finally:
+        if timer.active():
+            timer.cancel()
