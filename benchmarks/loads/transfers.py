@@ -18,18 +18,19 @@ from twisted.internet.task import deferLater
 from benchmarks.loads.closed_loop import run
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.shared.sample_statistics import percentile
-from twisted_kv import Clerk, Configuration, Enqueue, Increment
+from twisted_kv import Clerk, Configuration, Enqueue, Increment, Publish
 from twisted_kv.state_machine.key_shards import shard_of
 
 ONE_SHARD: Final = "within one shard"
 ONE_GROUP: Final = "two shards of one group"
 TWO_GROUPS: Final = "two groups"
+TWO_GROUPS_AND_EVENT: Final = "two groups, publishing an event"
 HOT_KEY: Final = "two groups, one hot key"
 HOT_KEY_FIRST: Final = "the same, with that key first"
 HOT_KEY_AND_JOB: Final = "two groups, one hot key, enqueuing a job"
 TWO_HOT_KEYS: Final = "two groups, two hot keys"
 ONE_HOT_KEY: Final = (HOT_KEY, HOT_KEY_FIRST, HOT_KEY_AND_JOB)
-PLACEMENTS: Final = (ONE_SHARD, ONE_GROUP, TWO_GROUPS, *ONE_HOT_KEY, TWO_HOT_KEYS)
+PLACEMENTS: Final = (ONE_SHARD, ONE_GROUP, TWO_GROUPS, TWO_GROUPS_AND_EVENT, *ONE_HOT_KEY, TWO_HOT_KEYS)
 PAIRS_PER_CALLER: Final = 16
 
 
@@ -96,6 +97,8 @@ async def take_turn(reactor: Any, clerk: Clerk, task: TransferTask, placement: s
         def call() -> Deferred[Any]:
             source, target = next(own)
             steps = [Increment(source, -1), Increment(target, 1)][:: -1 if placement == HOT_KEY_FIRST else 1]
+            if placement == TWO_GROUPS_AND_EVENT:
+                return clerk.transact((), [*steps, Publish("transfers", source)])
             return clerk.transact((), [*steps, Enqueue("receipts", source)] if placement == HOT_KEY_AND_JOB else steps)
 
         return call

@@ -1,4 +1,4 @@
-"""Runs the examples in docs/programming/clients.md, keys.md, locks.md, queues.md, watches.md and perspective-broker.md.
+"""Runs the examples on the pages about clients, keys, locks, queues, topics, watches and Perspective Broker.
 
 ``print`` must print the comment beside it, or the text below the example. Examples that are not whole programs run in
 coroutines with Clerks of asyncio and of Twisted, and with threads without ``await`` and ``async``, as the pages say.
@@ -17,7 +17,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 BLOCK = re.compile(r"^```python\n(.*?)^```$\n(?:```text\n(.*?)^```$)?", re.DOTALL | re.MULTILINE)
 EXAMPLES = [
     (example, shown)
-    for page in ("clients.md", "keys.md", "locks.md", "queues.md", "watches.md")
+    for page in ("clients.md", "keys.md", "locks.md", "queues.md", "topics.md", "watches.md")
     for example, shown in BLOCK.findall((DOCS / "programming" / page).read_text())
     if "print(" in example or not re.search(r"^(async def|def|class) ", example, re.MULTILINE)
 ]

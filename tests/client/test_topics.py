@@ -26,6 +26,9 @@ from twisted_kv import (
 from twisted_kv.client.coordination.topic_reader import StoredEvents
 from twisted_kv.client.coordination.topics import topic_names
 from twisted_kv.operations.admin.app_permissions import app_prefixes
+from twisted_kv.state_machine.keys.transaction_checks import check_part, check_steps
+from twisted_kv.state_machine.slices import finish
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 pytestmark = pytest.mark.slow
 WEEK = 7 * 24 * 3600
@@ -201,7 +204,7 @@ def test_falling_behind_the_retention_is_an_error(cluster, run, clerk):
         publish(run, topic, "c")
     assert run(topic.info()) == TopicInfo(3, 4, 5, {"slow": 0})
     assert rest(run, topic.follow()) == rest(run, topic.follow(2)) == consume(run, topic.consumer("new")) == ["c", "c"]
-    run(topic.consumer("slow").seek())
+    assert [run(topic.consumer("slow").skip_missed()) for _ in range(2)] == [2, 0]
     assert consume(run, consumer) == ["c", "c"]
 
 
@@ -464,3 +467,26 @@ def test_readers_wait_through_an_outage():
         cluster.restart(*cluster.groups[gid])
         cluster.run(topic.publish("a"))
         assert [event.value for event in cluster.run(gatherResults(waits))] == ["a", "a"]
+
+
+def test_a_consumer_that_has_caught_up_outlasts_the_retention(cluster, run, clerk):
+    topic = clerk.topic(next(NAMES), keep=2)
+    publish(run, topic, "a")
+    position = run(topic.position())
+    consume(run, topic.consumer("c"))
+    cluster.pass_time(5)
+    assert run(topic.info()).first == 2
+    publish(run, topic, "b")
+    assert consume(run, topic.consumer("c")) == rest(run, topic.follow(position)) == ["b"]
+
+
+@pytest.mark.parametrize("key", ["topic/{t}/events/", None])
+def test_a_group_publishes_nothing_until_all_its_members_can(key):
+    encoded = TRANSACTIONS.encode(Transaction((), (Step("e", "topic/{t}/events/", "a"),)))
+    assert "upgrade all servers" in finish(check_steps(key, encoded, 100, 8, level=5)).text
+    assert isinstance(finish(check_steps(key, encoded, 100, 8, level=6)), Transaction)
+
+
+@pytest.mark.parametrize("key", ["secret", "topic/{t}/events/1", "topic/{t}/consumers/", "topic/{}/events/"])
+def test_the_step_cannot_be_used_on_other_keys(key):
+    assert "not the head" in check_part(Step("e", key, "a"), 100).text

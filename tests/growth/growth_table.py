@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
 
 from tests.growth.growth_cluster import ETCD_PORT, GID, OTHER_GID, REDIS_PORT, SHARD, TAG, WEB_PORT, Cluster, etcd_json
-from twisted_kv import Delete, Enqueue, Get, Is, KVError, Put
+from twisted_kv import Delete, Enqueue, Get, Is, KVError, Publish, Put
 from twisted_kv.client.coordination.stored_jobs import FailedJob, steps_to_fail
 from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.common.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_POLL_SECONDS
@@ -452,7 +452,19 @@ async def append_often(c: Cluster) -> None:
     watch.close()
 
 
-# ── queues, locks, watches and leases ──
+# ── queues, topics, locks, watches and leases ──
+
+
+async def add_events(c: Cluster, numbers: range) -> None:
+    for part in in_parts(numbers, 1000):
+        await c.clerk.transact(then=[Publish(NAME, "event")] * len(part))
+
+
+async def consume_event(c: Cluster) -> None:
+    topic = c.clerk.topic(NAME)
+    await topic.consumer("own").seek(await topic.publish("event") - 1)
+    async with topic.consumer("own") as consumer:
+        await enter(await consumer.next())
 
 
 async def add_jobs(c: Cluster, numbers: range, name: str = NAME) -> None:
@@ -839,6 +851,16 @@ TABLE = [
             after(restart_from_checkpoint, JOB, "a restart"),
             after(move_there_and_back, JOB, "a move"),
             JOB._replace(name="queue: after these"),
+        ],
+    ),
+    Dimension(
+        "events of a topic",
+        500,
+        add_events,
+        [
+            Row("topic: publish, seek, next, finish", consume_event),
+            Row("topic: the oldest event", lambda c: c.clerk.topic(NAME).follow().next()),
+            Row("topic: info", lambda c: c.clerk.topic(NAME).info()),
         ],
     ),
     Dimension(

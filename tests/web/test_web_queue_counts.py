@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from twisted_kv import Enqueue
+from twisted_kv import Enqueue, Publish
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.web.queue_counts import QueueCounts
+from twisted_kv.web.topic_counts import TopicCounts
 
 
 @pytest.fixture
@@ -55,3 +56,14 @@ def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster) -> N
     assert counts.read() == {}
     cluster.pass_time(1)
     assert [each.waiting for each in counts.read().values()] == [900] * 3 and counts.has_more
+
+
+def test_the_leader_reports_topics_and_their_consumers(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    cluster.run(clerk.put_many({"topic/{": "", "topic/{junk}/events/": "junk"}))
+    cluster.run(clerk.transact(then=[Publish("orders", "")] * 3))
+    cluster.run(clerk.delete("topic/{orders}/events/0000000000000001"))
+    cluster.run(cluster.run(clerk.topic("orders").consumer("a/b").next()).finish())
+    leader, follower, _ = members(cluster)
+    assert TopicCounts(leader).read() == {"junk": (0, 0, {}), "orders": (3, 2, {"a/b": 1})}
+    assert TopicCounts(follower).read() == {}

@@ -136,6 +136,10 @@ class Consumer(_Reader[ConsumedEvent[V]], Generic[V]):
     async def seek(self, after: str | int | None = None, *, timeout: float | None = None) -> None:
         await to_future(self._wrapped.seek(after, timeout=timeout))
 
+    @copied_from(topic_consumer.Consumer.skip_missed)
+    async def skip_missed(self, *, timeout: float | None = None) -> int:
+        return int(await to_future(self._wrapped.skip_missed(timeout=timeout)))
+
     @copied_from(topic_consumer.Consumer.delete)
     async def delete(self, *, timeout: float | None = None) -> bool:
         return bool(await to_future(self._wrapped.delete(timeout=timeout)))

@@ -124,6 +124,10 @@ class Consumer(_Reader[ConsumedEvent[V]], Generic[V]):
     def seek(self, after: str | int | None = None, *, timeout: float | None = None) -> None:
         self._background._call(lambda client: self._wrapped(client).seek(after, timeout=timeout))
 
+    @copied_from(topic_consumer.Consumer.skip_missed)
+    def skip_missed(self, *, timeout: float | None = None) -> int:
+        return int(self._background._call(lambda client: self._wrapped(client).skip_missed(timeout=timeout)))
+
     @copied_from(topic_consumer.Consumer.delete)
     def delete(self, *, timeout: float | None = None) -> bool:
         return bool(self._background._call(lambda client: self._wrapped(client).delete(timeout=timeout)))

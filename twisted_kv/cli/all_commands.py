@@ -20,6 +20,7 @@ from twisted_kv.cli.commands import security as security
 from twisted_kv.cli.commands import status as status
 from twisted_kv.cli.commands import support as support
 from twisted_kv.cli.commands import testing as testing
+from twisted_kv.cli.commands import topics as topics
 from twisted_kv.cli.commands import usage as usage
 from twisted_kv.cli.main import main
 

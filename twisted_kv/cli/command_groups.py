@@ -39,6 +39,7 @@ COMMANDS: Final = {
     "changes": ("changes", "undo"),
     "coordination": ("watch", "lock", "once", "elect", "holders"),
     "queues": ("queue",),
+    "topics": ("topic",),
     "jobs": ("mapreduce",),
     "hosts": ("host", "balance"),
     "groups": ("join", "leave", "move", "query", "readdress", "abandon", "plan"),

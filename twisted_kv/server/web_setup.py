@@ -33,6 +33,7 @@ from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
+from twisted_kv.web.topic_counts import TopicCounts
 lazy from twisted_kv.web.console_auth import ConsoleAuth
 lazy from twisted_kv.web.console_keys import key_functions
 lazy from twisted_kv.web.server import WebServer
@@ -100,6 +101,7 @@ class WebSetup:
                 _controllers_of_group(settings, member),
                 _loads(member),
                 QueueCounts(member),
+                TopicCounts(member),
             )
             for settings, member in members
         ]

@@ -33,6 +33,7 @@ from twisted_kv.web.metric_types import Counter, Gauge, HistogramMetric, Metrics
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_view import MemberView
+from twisted_kv.web.topic_counts import EventCounts, TopicCounts
 
 MEMBER: Final = ("kind", "gid", "node")
 """The first labels of all these metrics."""
@@ -88,6 +89,10 @@ def member_samples(view: MemberView, network: PBNetwork, probes: Probes) -> Iter
         for name, counts in view.queues.read().items():
             yield from read_samples(_OF_QUEUE, counts, *labels, name)
         yield from read_samples(_OF_QUEUES, view.queues, *labels)
+    if view.topics is not None:
+        for name, events in view.topics.read().items():
+            yield from read_samples(_OF_TOPIC, events, *labels, name)
+        yield from read_samples(_OF_TOPICS, view.topics, *labels)
 
 
 def _count_requests(member: _Member) -> dict[tuple[str, str], int]:
@@ -597,6 +602,36 @@ _OF_QUEUES: Final[Metrics[QueueCounts]] = (
         act_when="1: use `twisted-kv queue list`",
     ),
 )
+_OF_TOPIC: Final[Metrics[EventCounts]] = (
+    Gauge(
+        "twisted_kv_topic_last_event", "Number of a topic's newest event.", lambda events: events.published, ("topic",)
+    ),
+    Gauge("twisted_kv_topic_kept_events", "Events that a topic still has.", lambda events: events.kept, ("topic",)),
+    Gauge(
+        "twisted_kv_topic_unfinished_events",
+        "Events that a consumer has not finished.",
+        lambda events: events.behind,
+        ("topic", "consumer"),
+        act_when="it approaches `twisted_kv_topic_kept_events`: the consumer is about to miss events",
+    ),
+)
+_OF_TOPICS: Final[Metrics[TopicCounts]] = (
+    Gauge(
+        "twisted_kv_topics_omitted",
+        "1 if the group has over 200 topics, or a topic over 20 consumers, so its metrics omit the rest.",
+        lambda topics: topics.has_more,
+        act_when="1: use `twisted-kv topic list`",
+    ),
+)
 
 MEMBER_METRICS: Final[Metrics[Any]] = (*_OF_MEMBER, *_OF_REPLICA, *_OF_LEADER)
-GROUP_METRICS: Final[Metrics[Any]] = (*_OF_GROUP, *_OF_MEMORY, *_OF_QUOTA, *_OF_SHARD, *_OF_QUEUE, *_OF_QUEUES)
+GROUP_METRICS: Final[Metrics[Any]] = (
+    *_OF_GROUP,
+    *_OF_MEMORY,
+    *_OF_QUOTA,
+    *_OF_SHARD,
+    *_OF_QUEUE,
+    *_OF_QUEUES,
+    *_OF_TOPIC,
+    *_OF_TOPICS,
+)

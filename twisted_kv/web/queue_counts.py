@@ -1,8 +1,4 @@
-"""Counts the jobs of the queues that a leader serves, for its metrics.
-
-Counting is interleaved with applying log entries, and must first sort the keys of each shard that has queues. If it has
-to wait or takes longer than one slice of work, the metrics show the last complete result meanwhile.
-"""
+"""Counts the jobs of the queues that a leader serves, for its metrics."""
 
 import time
 from itertools import islice
@@ -28,47 +24,24 @@ from twisted_kv.state_machine.keys.job_partitions import (
 )
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
 from twisted_kv.state_machine.keys.key_order import KeyOrder
-from twisted_kv.state_machine.keys.key_table import KeyTable
-from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK, Work
+from twisted_kv.state_machine.slices import STEP_WORK, Work
+from twisted_kv.web.leader_counts import LeaderCounts, sorted_keys
 
 QUEUES_MAX: Final = 100
 """The maximum number of queues reported per group. Each queue has five series."""
 
 
-class QueueCounts:
-    """The job counts of the queues that one group member serves.
-
-    Attributes:
-        has_more: whether the last result leaves out some queues.
-    """
+class QueueCounts(LeaderCounts[list[tuple[dict[str, int], list[str]]]]):
+    """The job counts of the queues that one group member serves."""
 
     def __init__(self, member: Member, queues_max: int = QUEUES_MAX) -> None:
+        super().__init__(member)
         self._queues_max = queues_max
-        self.has_more = False
-        self._member = member
-        self._found: dict[str, list[tuple[dict[str, int], list[str]]]] = {}
-        self._counting: Work[None] | None = None
 
     def read(self) -> dict[str, JobCounts]:
         """Return the counts of this group's partitions by queue name, or nothing unless this member is the leader."""
-        machine, replica = self._member.machine, self._member.replica
-        if not isinstance(machine, GroupMachine) or replica is None or not replica.is_leader:
-            self._found, self.has_more = {}, False
-        elif self._counting is None:
-            self._counting = self._count(machine)
-            replica.between_jobs().addCallback(self._continue)
-        now = time.time()
-        return {name: sum_of_counts([counts_from(*part, now) for part in parts]) for name, parts in self._found.items()}
-
-    def _continue(self, is_possible: bool) -> None:
-        """Do one slice of the counting."""
-        replica, left = self._member.replica, SLICE_WORK
-        if is_possible and replica is not None:
-            for amount in self._counting or ():
-                if (left := left - amount) <= 0:
-                    replica.between_jobs(SLICE_WORK).addCallback(self._continue)
-                    return
-        self._counting = None
+        found, now = self._latest(), time.time()
+        return {name: sum_of_counts([counts_from(*part, now) for part in parts]) for name, parts in found.items()}
 
     def _count(self, machine: GroupMachine) -> Work[None]:
         found: dict[str, list[tuple[dict[str, int], list[str]]]] = {}
@@ -77,7 +50,7 @@ class QueueCounts:
         for shard in sorted(copies):
             keys, start = copies[shard].contents.keys, "queue/{"
             while keys.may_have_queues and len(found) <= self._queues_max:
-                if (key := next((yield from _sorted_keys(keys)).range(start, "queue/|"), None)) is None:
+                if (key := next((yield from sorted_keys(keys)).range(start, "queue/|"), None)) is None:
                     break
                 name, start = queue_of(key)
                 queue, first = split_partition_name(name)
@@ -87,7 +60,7 @@ class QueueCounts:
                     for partition in sorted({first, *range(size)}):
                         prefix = partition_prefix(queue, partition)
                         if (copy := copies.get(shard_of(prefix, shards))) is not None:
-                            order = yield from _sorted_keys(copy.contents.keys)
+                            order = yield from sorted_keys(copy.contents.keys)
                             counted = {kind: order.count(*range_of_kind(prefix, kind)) for kind in COUNTED_KINDS}
                             parts.append((counted, _oldest_keys(order, prefix)))
                             yield len(parts[-1][1]) * STEP_WORK
@@ -104,11 +77,3 @@ def _oldest_keys(order: KeyOrder, prefix: str) -> list[str]:
         found += islice(order.range(*range_by_time(prefix, priority)), 1)
         _, start = range_of_priority(prefix, "value", priority)
     return found
-
-
-def _sorted_keys(keys: KeyTable) -> Work[KeyOrder]:
-    while True:
-        order = keys.order
-        yield from order.sort()
-        if order is keys.order:  # otherwise, it became outdated during a pause
-            return order

@@ -18,6 +18,7 @@ from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.listener import ListeningPort
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.web.queue_counts import QueueCounts
+from twisted_kv.web.topic_counts import TopicCounts
 
 
 class IRedisListener(Protocol):
@@ -76,7 +77,7 @@ class MemberView:
         controllers: client endpoints of the controllers; empty for a controller.
         data: its directory.
         loads: returns size and operations of the shards that it holds; a controller has none.
-        queues: counts the jobs of its queues.
+        queues, topics: count the jobs of its queues, and the events of its topics.
     """
 
     kind: str
@@ -88,6 +89,7 @@ class MemberView:
     controllers: Sequence[str] = ()
     loads: Callable[[], Sequence[ShardStats]] = tuple
     queues: QueueCounts | None = None
+    topics: TopicCounts | None = None
 
     @property
     def peers(self) -> Mapping[int, str]:

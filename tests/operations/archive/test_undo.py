@@ -11,7 +11,7 @@ import pytest
 
 from tests.listeners.redis.simulated_redis import SMALL_TREES, RunningRedis
 from tests.support.archived_cluster import archived_cluster
-from twisted_kv import Increment
+from twisted_kv import Increment, Publish, Put
 from twisted_kv.common.entry import Entry
 from twisted_kv.errors import Unavailable
 from twisted_kv.listeners.redis.settings import RedisSettings
@@ -293,3 +293,17 @@ def test_a_change_whose_time_is_lost_is_never_missed_or_reverted_silently(kv, ev
     assert [*map(json.loads, run("changes", first, "--until", last).out.splitlines())][-2]["earliest"] >= first[:-1]
     assert kv("changes", kv.folder, "--since", first).out.count("or as early as") == 1
     assert run("undo", first, "--until", last, "--yes").status == 0 and kv.do("get", "key") == "good"
+
+
+def test_a_transaction_is_reverted_without_its_event_and_a_deleted_topic_comes_back(kv):
+    kv.do("put", "key", "good")
+    since = kv.mark()
+    kv.do("transact", (), [Put("key", "bad"), Publish("t", "first")])
+    until = kv.mark()
+    kv.do("transact", (), [Publish("t", "second")])
+    published = kv.items("topic/")
+    assert undo(kv, since, until)[0] == {} and kv.items() == {"key": "good", **published}
+    since = kv.mark()
+    kv.do("delete_prefix", "topic/")
+    assert undo(kv, since, kv.mark())[0] == {} and kv.items("topic/") == published
+    assert kv.do("transact", (), [Publish("t", "third")]).results == (3,)

@@ -155,6 +155,13 @@ class Consumer(EventWaits, Generic[V]):
         """
         return ensureDeferred(self._seek(after, timeout))
 
+    def skip_missed(self, *, timeout: float | None = None) -> Deferred[int]:
+        """After EventsMissed, continue at the oldest kept event. Fires with the number of events that were skipped.
+
+        Unlike ``seek``, this never moves a consumer back, so several of its processes can call it.
+        """
+        return ensureDeferred(self._skip_missed(timeout))
+
     def delete(self, *, timeout: float | None = None) -> Deferred[bool]:
         """Delete the stored position. Fires with False if there was none."""
         self.restart()
@@ -359,6 +366,18 @@ class Consumer(EventWaits, Generic[V]):
             released = self._release()
         with suppress(KVError):
             await released
+
+    async def _skip_missed(self, timeout: float | None) -> int:
+        left = partial(self._router.seconds_until, self._router.deadline_after(timeout))
+        self.restart()
+        while (entry := await self._clerk.entry(self._key, timeout=left())) is not None:
+            first, head = await self._events.bounds(left())
+            if first - 1 <= (position := position_in(entry.value) or 0) <= head.last:
+                break
+            steps: list[Put | Delete] = [Put(self._key, str(first - 1)), Delete(self._claim_key)]
+            if await self._clerk.transact([Is(self._key, revision=entry.revision)], steps, timeout=left()):
+                return max(0, first - 1 - position)
+        return 0
 
     async def _seek(self, after: object, timeout: float | None) -> None:
         deadline = self._router.deadline_after(timeout)

@@ -35,6 +35,7 @@ _OF_THE_STORE: Final = re.compile(
     rf"{RESTORE_MARKS}|\{{redis:[a-z]+\}}|\{{etcd-|queue/\{{[^{{}}]+\}}/(raising$|turn[./]|idle/)"
 )
 _LAYOUT: Final = re.compile(r"queue/\{[^{}]+\}/partitions")
+_EVENT: Final = re.compile(r"topic/\{[^{}]+\}/(events|claims)/")
 _JOB_ID: Final = re.compile(r"(queue/\{[^{}]+\}/)id(-[0-9]+)?/")
 
 
@@ -204,6 +205,8 @@ class UndoPlan(TemporaryTable):
         if change.user is None or _OF_THE_STORE.match(key) or owner_of_page(key) is not None:
             return ()
         if change.new is not None and _LAYOUT.fullmatch(key):  # a queue never loses partitions
+            return ()
+        if change.new is not None and _EVENT.match(key):  # readers may have seen it, and its number is never reused
             return ()
         if not self._is_partial:
             return change.unit

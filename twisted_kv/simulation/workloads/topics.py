@@ -135,21 +135,21 @@ class TopicClient(ClerkOwner):
     async def _consume(self, clerk: Clerk, consumer: Any) -> None:
         events: list[ConsumedEvent[str]] = []
         finished = {*self._records.finished}
-        for _ in range(one_of(self._random, (1, 1, 3))):
-            if (event := await self._for_a_while(consumer.next(wait=one_of(self._random, (0, 0.3))))) is not None:
-                self._records.see(event.number, event.value)
-                is_new = (self._consumer, event.number) not in finished
-                self._records.expect(is_new, f"event {event.number} was finished before")
-                # After an error, a consumer starts again at its first unfinished event.
-                events = [*[each for each in events if each.number < event.number], event]
-        if not events:
-            return
-        await deferLater(self._clock, between(self._random, *WORK_SECONDS))
         try:
-            if chance(self._random, 0.8):
+            for _ in range(one_of(self._random, (1, 1, 3))):
+                if event := await self._for_a_while(consumer.next(wait=one_of(self._random, (0, 0.3)))):
+                    self._records.see(event.number, event.value)
+                    is_new = (self._consumer, event.number) not in finished
+                    self._records.expect(is_new, f"event {event.number} was finished before")
+                    # After losing its claim, a consumer starts again at its first unfinished event.
+                    events = [*[each for each in events if each.holder == event.holder], event]
+            if events:
+                await deferLater(self._clock, between(self._random, *WORK_SECONDS))
+            if events and chance(self._random, 0.8):
                 await self._finish(clerk, events)
         finally:
-            await events[-1].give_back(delay=one_of(self._random, (0.0, 0.3)))
+            if events:
+                await events[-1].give_back(delay=one_of(self._random, (0.0, 0.3)))
 
     async def _finish(self, clerk: Clerk, events: list[ConsumedEvent[str]]) -> None:
         key = f"{self._published_key}/{self._consumer}"

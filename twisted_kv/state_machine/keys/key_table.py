@@ -101,7 +101,7 @@ class KeyTable:
         bytes: size of all keys and values; text is measured in UTF-8.
         wide_bytes: the memory that non-ASCII keys need in addition to their size in UTF-8.
         databases: the number of keys in each Redis database.
-        may_have_queues: False if the table has never had a queue's key. It is not stored.
+        may_have_queues, may_have_topics: False if the table has never had such a key. They are not stored.
         meter: the memory that each quota uses, or None if there are no quotas.
     """
 
@@ -121,6 +121,7 @@ class KeyTable:
         "leases",
         "locks",
         "may_have_queues",
+        "may_have_topics",
         "meter",
         "records",
         "revision",
@@ -135,7 +136,7 @@ class KeyTable:
         self.revision = FIRST_REVISION
         self.bytes = self.wide_bytes = 0
         self.databases = DatabaseCounts()
-        self.may_have_queues = False
+        self.may_have_queues = self.may_have_topics = False
         self.meter: ShardMeter | None = None
         self.expiries = ExpiryTable(settings)
         self.leases = ExpiryTable(settings)
@@ -275,8 +276,8 @@ class KeyTable:
                 self.wide_bytes += sign * (memory_size(key) - size_of(key))
             if COUNTED_MARK in key:
                 self.databases.add(key, sign)
-            if "queue/{" in key:
-                self.may_have_queues = True
+            if "/{" in key:
+                self._note_objects(key)
             if self._order is not None:
                 self._order.record(key)
             if self.group_order is not None:
@@ -474,6 +475,10 @@ class KeyTable:
             rows = {expiries[key].name if key in expiries else key: record for key, record in rows.items()}
         return rows
 
+    def _note_objects(self, names: str) -> None:
+        self.may_have_queues |= "queue/{" in names
+        self.may_have_topics |= "topic/{" in names
+
     def _count_rows(self, records: Mapping[str, Value], sign: int, line_bytes: int = 0) -> None:
         """Add these records to the table's size and key counters if ``sign`` is 1, or subtract them if it is -1.
 
@@ -485,7 +490,7 @@ class KeyTable:
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
         if self.meter is not None:
             self.meter.on_rows(records, sign)
-        self.may_have_queues |= "queue/{" in names
+        self._note_objects(names)
         if COUNTED_MARK in names and count_alike(records):  # faster
             self.databases.add(next(iter(records)), sign * len(records))
         elif COUNTED_MARK in names:
