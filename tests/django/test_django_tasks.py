@@ -22,11 +22,12 @@ from django.tasks import default_task_backend, signals, task, task_backends
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
+from twisted.internet import defer
 
 from tests.adapters.test_telemetry import recorder  # noqa: F401
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
-from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable, telemetry
-from twisted_kv.blocking import ControllerClerk, JobQueue
+from twisted_kv import GroupFull, JobQueue, OutcomeUnknown, QuotaExceeded, Unavailable, telemetry
+from twisted_kv.blocking import ControllerClerk
 from twisted_kv.client.coordination.job_lookup import OVERDUE_JOBS_MAX
 from twisted_kv.django import get_clerk, task_results
 from twisted_kv.django.task_records import TaskCanceled
@@ -111,15 +112,10 @@ def test_a_result_goes_through_its_states_and_expires(app: str, enqueue, set_opt
     assert 900 < get_clerk().entry(f"{app}/task/{result.id}").ttl <= 1000 and queue.count() == 0
 
 
-def test_a_task_has_one_id_and_is_stored_once(enqueue, tasks, queue) -> None:
-    with default_task_backend.new_message(tasks.echo, [], {}) as record:
-        for _ in range(2):
-            default_task_backend.store(record)
-    failing = enqueue(fail)
-    assert [job.id for job in queue.jobs()] == [record.id, failing.id]
-    assert work(failing) == ["FAILED"] and queue.retry(failing.id) and queue.cancel(failing.id)
-    default_task_backend.store(record)
-    assert queue.count() == 0 and tasks.echo.get_result(record.id).status == "SUCCESSFUL"
+def test_a_task_has_one_id(enqueue, queue) -> None:
+    result = enqueue(fail)
+    assert [job.id for job in queue.jobs()] == [result.id]
+    assert work(result) == ["FAILED"] and queue.retry(result.id) and queue.cancel(result.id)
 
 
 def test_arguments_and_return_values_are_json(tasks, queue) -> None:
@@ -462,11 +458,7 @@ def test_a_full_store_does_not_stop_the_worker(enqueue, queue, faults) -> None:
 
 @pytest.mark.parametrize(("error", "results"), [(GroupFull("full"), 0), (OutcomeUnknown("no response"), 1)])
 def test_a_rejected_task_leaves_no_result(app: str, tasks, monkeypatch, error, results: int) -> None:
-    def put(*_, **__):
-        wait_until(lambda: get_clerk().count(f"{app}/task/"), "the result is stored", 0.01)
-        raise error
-
-    monkeypatch.setattr(JobQueue, "put", put)
+    monkeypatch.setattr(JobQueue, "put", lambda *_, **__: defer.fail(error))
     with pytest.raises(type(error)):
         tasks.echo.enqueue()
     assert get_clerk().count(f"{app}/task/") == results

@@ -69,7 +69,8 @@ def project(tmp_path: Path, kv_store: RealStore) -> Path:
     return tmp_path
 
 
-def test_its_test_passes_without_the_real_store(project: Path) -> None:
+def test_its_test_passes_without_the_real_store(project: Path, monkeypatch) -> None:
+    monkeypatch.delenv("TWISTED_KV_TEST_STORES")  # otherwise, the site's tests would share this test's store
     append(project / "mysite/settings.py", 'TWISTED_KV["CONTROLLERS"] = "unix:/none"\n')
     assert "Ran 1 test" in run(command("test"), project)
     append(project / "mysite/settings.py", 'TEST_RUNNER = "twisted_kv.django.testing.TestRunner"\n')

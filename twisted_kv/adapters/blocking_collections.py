@@ -217,6 +217,21 @@ class JobQueue(Iterator[Job[V, W]]):
         future.add_done_callback(lambda done: self._return_unused(found) if done.cancelled() else None)
         return future
 
+    def put_beside(
+        self, other: Callable[[Any], Deferred[T]], value: W, **options: Any
+    ) -> tuple[str | KVError, T | KVError]:
+        """Like ``put``, but start another call of the Deferred client too, so that they can share a request.
+
+        Returns the result or the error of each. For the Django backend.
+        """
+
+        def begin(client: Any) -> Deferred[Any]:
+            calls: list[Deferred[Any]] = [self._make(client).put(value, **options), other(client)]
+            return DeferredList(calls, consumeErrors=True)
+
+        job, result = [each if succeeded else _kv_error(each) for succeeded, each in self._background._call(begin)]
+        return job, result
+
     def find(self, id: str) -> StoredJob | None:
         """Return the job with this ID and its value as stored, or None. For the Django backend."""
         return self._background._call(lambda client: job_lookup.find_job(self._make(client), id))
@@ -274,6 +289,12 @@ class JobQueue(Iterator[Job[V, W]]):
 
     def __next__(self) -> Job[V, W]:
         return self.next()
+
+
+def _kv_error(failure: Any) -> Any:
+    if not isinstance(failure.value, KVError):
+        raise failure.value
+    return failure.value
 
 
 def _make_with_codec(make: Callable[[Any], job_queue.JobQueue], codec: PlainCodec, client: Any) -> job_queue.JobQueue:

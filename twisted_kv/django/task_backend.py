@@ -59,35 +59,27 @@ class TaskBackend(BaseTaskBackend):
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         with self.new_message(task, args, kwargs) as record:
-            self.store(record, is_new=True)
+            self._store(record)
         return self.announce(record, task)
 
-    def store(self, record: TaskRecord, *, is_new: bool = False) -> None:
-        """Add a task's job and its result. Storing the same record again within a day of its due time has no effect.
-
-        Args:
-            is_new: whether the caller alone knows the task's ID. Both are then written concurrently, because no reader
-                can find the result before its job and conclude that the task was canceled.
-        """
-        clerk, message, key = get_clerk(), record.encode(), self.result_key(record.id)
-        delay = as_ttl(record.seconds_until_due())
-        ttl = self.result_ttl(record, delay)
-        put_result = partial(clerk.futures.put, key, with_spare_room(message), ttl=ttl, if_revision=0)
-        result_stored = put_result() if is_new else None
-        try:
-            self.job_queue(record.queue).put(message, delay=delay, id=record.id)
-        except KVError as error:
-            if result_stored and error.definite:  # otherwise, results without a job could use up a quota
+    def _store(self, record: TaskRecord) -> None:
+        """Add a new task's job and its result concurrently. Nobody knows its ID yet, so their order does not matter."""
+        message, key, delay = record.encode(), self.result_key(record.id), as_ttl(record.seconds_until_due())
+        stored, ttl = with_spare_room(message), self.result_ttl(record, delay)
+        job, result = self.job_queue(record.queue).put_beside(
+            lambda client: client.put(key, stored, ttl=ttl, if_revision=0),
+            message,
+            delay=delay,
+            id=record.id,
+            priority=record.priority,
+        )
+        if isinstance(job, KVError):
+            if job.definite and not isinstance(result, KVError):  # results without a job could use up a quota
                 with suppress(KVError):
-                    result_stored.result()
-                    clerk.delete(key)
-            raise
-        try:
-            (result_stored or put_result()).result()
-        except Conflict:
-            pass  # a worker has already started the task
-        except KVError as error:
-            log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, error.text)
+                    get_clerk().delete(key)
+            raise job
+        if isinstance(result, KVError) and not isinstance(result, Conflict):  # a worker may have started it already
+            log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, result.text)
 
     def steps_to_store(self, record: TaskRecord) -> list[Put | Enqueue]:
         """Return the steps that add a new task's job and its result in a transaction."""
