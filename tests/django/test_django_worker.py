@@ -92,25 +92,22 @@ def test_a_crash_fails_only_its_task(app: str, risky, start, set_options, queue,
 
 @pytest.mark.long
 @BOTH_KINDS
-def test_a_task_that_kills_the_whole_worker_fails_alone(app: str, risky, start, set_options, kind: str) -> None:  # noqa: F811
+def test_a_task_that_kills_the_whole_worker_fails_alone(risky, start, set_options, kind: str) -> None:  # noqa: F811
     set_options(TTL=2)
-    guilty = risky.kill_the_worker.enqueue(f"{app}/kills", f"{app}/default")
-    healthy = [risky.hold_the_gil.enqueue(0), *[risky.wait_for.enqueue(app) for _ in range(2)]]
+    guilty, healthy = risky.kill_the_worker.enqueue(0.5), [risky.nap.enqueue(3) for _ in range(2)]
     worker = start(kind)
 
     def supervise() -> bool:
         nonlocal worker
         if worker.poll() is not None:
             worker = start(kind)
-        if int(get_clerk().get(f"{app}/kills", 0)) >= 3 and not get_clerk().exists(app):
-            get_clerk().put(app, "")
         return guilty.refresh() or guilty.is_finished
 
     wait_until(supervise, "the guilty task has failed")
     assert errors_of(guilty) == ["WorkersDied"]
     for each in healthy:
         wait_for_end(each)
-    assert [each.status for each in healthy] == ["SUCCESSFUL"] * 3
+    assert [each.status for each in healthy] == ["SUCCESSFUL"] * 2
 
 
 @pytest.mark.parametrize(

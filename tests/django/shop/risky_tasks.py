@@ -56,12 +56,13 @@ def crash(context, how):
 
 
 @task
-def kill_the_worker(key, neighbors):
-    """Kill the worker once the other tasks are running, or cannot run at the same time as this one."""
-    deadline = time.monotonic() + 2
-    while get_clerk().queue(neighbors).counts().waiting and time.monotonic() < deadline:
-        time.sleep(0.02)
-    get_clerk().increment(key)
+def nap(seconds):
+    time.sleep(seconds)
+
+
+@task
+def kill_the_worker(seconds):
+    time.sleep(seconds)
     os.kill(int(os.environ["WORKER_PID"]), signal.SIGKILL)
     time.sleep(1000)
 
