@@ -28,6 +28,7 @@ def test_every_public_name_exists():
 def test_every_api_has_its_own_coordination_and_the_same_other_names():
     apis = [twisted_kv, twisted_kv.asyncio, twisted_kv.blocking]
     own = {"Clerk", "ControllerClerk", "Job", "JobQueue", "Lease", "LiveDict", "Lock", "Once", "Tx", "TypedClerk"}
+    own |= {"ConsumedEvent", "Consumer", "Topic", "TopicReader"}
     assert {*twisted_kv.__all__} - {"KeyWatch", "__version__"} == {*twisted_kv.asyncio.__all__} - {"Watch"}
     assert sorted(twisted_kv.asyncio.__all__) == sorted(twisted_kv.blocking.__all__)
     for name in {*twisted_kv.asyncio.__all__} - {"Watch"}:

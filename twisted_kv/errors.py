@@ -15,6 +15,7 @@ __all__ = [
     "BadRequest",
     "Closed",
     "Conflict",
+    "EventsMissed",
     "GroupExists",
     "GroupFull",
     "KVError",

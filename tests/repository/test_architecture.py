@@ -70,6 +70,7 @@ ENTRY_POINTS = (
     "twisted_kv.dramatiq",
     "twisted_kv.django.admin",
     "twisted_kv.django.apps",
+    "twisted_kv.django.channel_layer",
     "twisted_kv.django.management.commands.kvworker",
     "twisted_kv.django.outbox.migrations.0001_initial",
     "twisted_kv.django.outbox.backend",

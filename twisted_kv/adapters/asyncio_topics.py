@@ -11,7 +11,7 @@ from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import topic_consumer, topic_reader, topics
-from twisted_kv.client.coordination.topic_reader import Event
+from twisted_kv.client.coordination.topic_reader import TopicEvent
 from twisted_kv.errors import Closed
 
 
@@ -19,7 +19,7 @@ class EventProperties(Generic[V]):
     """The attributes that the asyncio and blocking clients' consumed events share.
 
     Attributes:
-        number, position: as in Event.
+        number, position: as in TopicEvent.
         attempt: the attempt number, from 1. An earlier process may have done the work before it failed or died.
     """
 
@@ -54,7 +54,7 @@ class ConsumedEvent(EventProperties[V]):
         await to_future(self.wrapped.leave_block(kind))
 
 
-class _Reader[E]:
+class _AsyncioReader[E]:
     """Wraps a reader of the Deferred client, which ``make`` creates in the event loop at the first call."""
 
     def __init__(self, make: Callable[[], Any]) -> None:
@@ -118,11 +118,11 @@ class _Reader[E]:
         self.close()
 
 
-class TopicReader(_Reader[Event[V]], Generic[V]):
+class TopicReader(_AsyncioReader[TopicEvent[V]], Generic[V]):
     """An iterator over a topic's events that stores nothing: ``async for event in topic.follow(after=position)``."""
 
 
-class Consumer(_Reader[ConsumedEvent[V]], Generic[V]):
+class Consumer(_AsyncioReader[ConsumedEvent[V]], Generic[V]):
     """A reader of a topic that stores its position: ``async for event in topic.consumer("mailer")``.
 
     Any number of processes can use the same name. One of them at a time gets the events, in order. Each event is

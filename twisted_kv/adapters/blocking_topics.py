@@ -14,7 +14,7 @@ from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import topic_consumer, topic_reader, topics
-from twisted_kv.client.coordination.topic_reader import Event
+from twisted_kv.client.coordination.topic_reader import TopicEvent
 from twisted_kv.errors import Closed, KVError
 
 
@@ -41,7 +41,7 @@ class ConsumedEvent(OfClient, EventProperties[V]):
             (self._ask if kind is None else self._do)(lambda: self.wrapped.leave_block(kind))
 
 
-class _Reader[E]:
+class _BlockingReader[E]:
     """Wraps a reader of the Deferred client, which ``make`` creates at the first call in each process."""
 
     def __init__(self, background: Background, make: Callable[[Any], Any]) -> None:
@@ -106,11 +106,11 @@ class _Reader[E]:
         self.close()
 
 
-class TopicReader(_Reader[Event[V]], Generic[V]):
+class TopicReader(_BlockingReader[TopicEvent[V]], Generic[V]):
     """An iterator over a topic's events that stores nothing: ``for event in topic.follow(after=position)``."""
 
 
-class Consumer(_Reader[ConsumedEvent[V]], Generic[V]):
+class Consumer(_BlockingReader[ConsumedEvent[V]], Generic[V]):
     """A reader of a topic that stores its position: ``for event in topic.consumer("mailer")``.
 
     Any number of processes can use the same name. One of them at a time gets the events, in order. Each event is

@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.signatures import ClientOptions
-from twisted_kv.client.calls.key_calls import KeyCalls
+from twisted_kv.client.calls.key_calls import KeyCalls, share_topic_keeps
 from twisted_kv.settings.credentials import preload_tls
 from twisted_kv.transport.endpoints import Endpoints
 
@@ -44,7 +44,7 @@ class ClientBase(Generic[C_co]):
         """Make the Deferred client. It shares what the validator has learned from the calls that make no request."""
         client: Any = self._make(reactor)
         if isinstance(self._validator, KeyCalls):
-            client._topic_keeps = self._validator._topic_keeps
+            share_topic_keeps(self._validator, client)
         return cast("C_co", client)
 
     def __getstate__(self) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, I
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.client.coordination.locks import Holders
 from twisted_kv.client.coordination.stored_jobs import StoredJob
-from twisted_kv.client.coordination.topic_reader import Event
+from twisted_kv.client.coordination.topic_reader import TopicEvent
 from twisted_kv.client.coordination.topics import TopicInfo
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.quota_usage import QuotaStatus
@@ -53,7 +53,6 @@ __all__ = [
     "Delete",
     "Enqueue",
     "Entry",
-    "Event",
     "EventsMissed",
     "Get",
     "GroupExists",
@@ -81,6 +80,7 @@ __all__ = [
     "Scanned",
     "StartRefused",
     "StoredJob",
+    "TopicEvent",
     "TopicInfo",
     "Transacted",
     "TypedEntry",

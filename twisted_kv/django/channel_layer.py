@@ -47,7 +47,7 @@ def _in_background[T](work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, _background_loop(os.getpid())))
 
 
-class _Process:
+class _Receiver:
     """The receiving side of a layer in one process. Only ``mailboxes`` is used outside the background loop."""
 
     def __init__(self, expiry: float) -> None:
@@ -85,12 +85,12 @@ class ChannelLayer(BaseChannelLayer):
             raise TypeError(self.invalid_name_error.format("The prefix's"))
         self.group_expiry = group_expiry
         self._prefix = f"{store_settings().app}/channels/{prefix}/"
-        self._own = _Process(expiry)
+        self._own = _Receiver(expiry)
 
     @property
-    def _process(self) -> _Process:
+    def _process(self) -> _Receiver:
         if self._own.pid != os.getpid():
-            self._own = _Process(self.expiry)
+            self._own = _Receiver(self.expiry)
         return self._own
 
     async def new_channel(self, prefix: str = "specific") -> str:
@@ -139,7 +139,7 @@ class ChannelLayer(BaseChannelLayer):
 
     async def close(self) -> None:
         """Stop receiving messages for this process's channels."""
-        process, self._own = self._process, _Process(self.expiry)
+        process, self._own = self._process, _Receiver(self.expiry)
         if process.reading is not None:
             process.loop.call_soon_threadsafe(process.reading.cancel)
 
@@ -185,14 +185,14 @@ class ChannelLayer(BaseChannelLayer):
         is_full = info.last - max(info.first - 1, info.consumers.get(_CONSUMER, 0)) >= self.get_capacity(channel)
         return 0 if is_full else await topic.publish(message)
 
-    async def _start_reading(self, process: _Process) -> None:
+    async def _start_reading(self, process: _Receiver) -> None:
         async with process.starting:
             if process.reading is None or process.reading.done():
                 position = await self._topic(_inbox_of(process.name)).position()
                 # The task outlives the request that has started it, so it must not keep that context.
                 process.reading = asyncio.create_task(self._read_inbox(process, position), context=Context())
 
-    async def _read_inbox(self, process: _Process, position: str | None) -> None:
+    async def _read_inbox(self, process: _Receiver, position: str | None) -> None:
         while True:
             try:
                 async with self._topic(_inbox_of(process.name)).follow(position) as events:
@@ -210,7 +210,7 @@ class ChannelLayer(BaseChannelLayer):
                 log.warning("The channel layer cannot read its messages, and will retry: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _fetch(self, process: _Process, channel: str) -> None:
+    async def _fetch(self, process: _Receiver, channel: str) -> None:
         """Move the next message of a shared channel to its mailbox, unless another call has done that."""
         if channel not in process.consumers:
             process.consumers[channel] = asyncio.Lock(), self._topic(f"shared/{channel}").consumer(_CONSUMER)

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import end_of_prefix
-from twisted_kv.state_machine.keys.topics import TOPIC_KEY, TOPICS, Head, event_key, parse_head, position_in
+from twisted_kv.state_machine.keys.topics import TOPIC_KEY, TOPICS, TopicHead, event_key, parse_head, position_in
 from twisted_kv.state_machine.slices import STEP_WORK, Work
 from twisted_kv.web.leader_counts import LeaderCounts, sorted_keys
 
@@ -41,7 +41,7 @@ class TopicCounts(LeaderCounts[EventCounts]):
                 start = key + "\0"
                 if name := (parts := TOPIC_KEY.fullmatch(key)) and parts[1]:
                     head, own, start = (f"{TOPICS}{name}}}{end}" for end in ("/events/", "/consumers/", "0"))
-                    last = (parse_head(keys.get(head)) or Head()).last
+                    last = (parse_head(keys.get(head)) or TopicHead()).last
                     consumers = [*islice(order.range(own, end_of_prefix(own)), CONSUMERS_MAX + 1)]
                     has_more |= len(consumers) > CONSUMERS_MAX
                     positions = {each[len(own) :]: position_in(keys.get(each) or "") for each in consumers}

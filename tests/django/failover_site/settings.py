@@ -7,6 +7,7 @@ INSTALLED_APPS = ["twisted_kv.django", "tests.django.failover_site"]
 MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
 TWISTED_KV = {"APP": "shop", "CREDENTIALS": "shop.toml"}
 CACHES = {"default": {"BACKEND": "twisted_kv.django.Cache"}}
+CHANNEL_LAYERS = {"default": {"BACKEND": "twisted_kv.django.channel_layer.ChannelLayer"}}
 SESSION_ENGINE = "twisted_kv.django.sessions"
 TASKS = {
     "default": {

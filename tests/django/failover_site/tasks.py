@@ -2,6 +2,8 @@
 
 import os
 
+from asgiref.sync import async_to_sync
+from channels.layers import get_channel_layer
 from django.tasks import task
 
 
@@ -18,3 +20,12 @@ def ship(order):
 @task(queue_name="ticks", takes_context=True)
 def tick(context):
     note("ticks.txt", context.task_result.task.run_after.isoformat(), context.task_result.id)
+
+
+def announce(*item):
+    async_to_sync(get_channel_layer().group_send)("news", {"type": "news", "item": item})
+
+
+@task
+def pack(order):
+    announce("done", order)

@@ -4,7 +4,8 @@ from django.core.cache import cache
 from django.http import JsonResponse
 from django.urls import path
 
-from tests.django.failover_site.tasks import ship
+from tests.django.failover_site import new_tasks
+from tests.django.failover_site.tasks import announce, pack, ship
 
 
 def log_in(request, name):
@@ -22,4 +23,10 @@ def order(request):
     return JsonResponse({"visits": request.session["visits"], "number": number, "task": ship.enqueue(number).id})
 
 
-urlpatterns = [path("login/<name>", log_in), path("order", order)]
+def live_order(request):
+    cache.add("orders", 0, timeout=None)
+    announce("ordered", number := cache.incr("orders"))
+    return JsonResponse({"number": number, "task": getattr(new_tasks, "wrap", pack).enqueue(number).id})
+
+
+urlpatterns = [path("login/<name>", log_in), path("order", order), path("live-order", live_order)]

@@ -10,7 +10,7 @@ from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_wit
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.coordination import COORDINATION, Duration
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options, read_value
-from twisted_kv.client.coordination.topic_reader import Event
+from twisted_kv.client.coordination.topic_reader import TopicEvent
 from twisted_kv.client.coordination.topics import Topic, topic_names
 from twisted_kv.errors import CommandRefused
 
@@ -104,7 +104,7 @@ def read(options: ConnectionOptions, name: str, after: str | None, limit: int | 
     return run_with_clients(options, work, endless=follow)
 
 
-def _write_event(options: ConnectionOptions, event: Event[Any]) -> None:
+def _write_event(options: ConnectionOptions, event: TopicEvent[Any]) -> None:
     if options.as_json:
         render.write_json({"number": event.number, "position": event.position, **render.json_value(event.value)})
     else:

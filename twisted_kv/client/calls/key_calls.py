@@ -411,6 +411,11 @@ class KeyCalls(ABC):
         return await self._router.reader.count(request, self._router.deadline_after(timeout))
 
 
+def share_topic_keeps(source: KeyCalls, clerk: KeyCalls) -> None:
+    """Make a Clerk use the retentions that ``source`` is given."""
+    clerk._topic_keeps = source._topic_keeps
+
+
 async def for_each_key(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
     """Make a call for each key. Return the results by key when all calls have finished."""
     left = iter(keys)

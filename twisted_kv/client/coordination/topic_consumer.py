@@ -1,4 +1,4 @@
-"""A named reader of a topic, whose position is stored (docs/internals/topics.md).
+"""A named reader of a topic, whose position is stored (docs/internals/event-log.md).
 
 The consumer's key holds "POSITION" between events, and "POSITION ATTEMPTS HOLDER" once an object has *claimed* the next
 event. Finishing an event is a transaction that checks this key, so it takes effect once. The claim's own key has a
@@ -21,7 +21,13 @@ from twisted_kv.client.calls.optimistic import JobFence, Tx, begin_attempts, run
 from twisted_kv.client.calls.transactions import Delete, Is, Put, queue_prefix
 from twisted_kv.client.calls.value_codecs import PlainCodec, V
 from twisted_kv.client.coordination.job_queue import retry_delay
-from twisted_kv.client.coordination.topic_reader import Event, EventWaits, Position, StoredEvents, parse_position
+from twisted_kv.client.coordination.topic_reader import (
+    EventPosition,
+    EventWaits,
+    StoredEvents,
+    TopicEvent,
+    parse_position,
+)
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.backoff import Backoff
@@ -63,7 +69,7 @@ def check_consumer(topic: str, name: object, ttl: Seconds) -> tuple[str, str]:
     return f"{prefix}consumers/{name}", f"{prefix}claims/{name}"
 
 
-class ConsumedEvent(Event[V]):
+class ConsumedEvent(TopicEvent[V]):
     """An event that a consumer must finish. ``async with event`` finishes it on success, and retries it on an error.
 
     Attributes:
@@ -383,7 +389,7 @@ class Consumer(EventWaits, Generic[V]):
         deadline = self._router.deadline_after(timeout)
         position = parse_position(after)
         if position is None:
-            position = Position((await self._events.bounds(timeout))[0] - 1)
+            position = EventPosition((await self._events.bounds(timeout))[0] - 1)
         else:
             await self._events.page(position, 1, timeout)
         self.restart()

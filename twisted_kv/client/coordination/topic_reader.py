@@ -1,6 +1,6 @@
 """Reads the events of a topic in order (state_machine/keys/topics): in pages to catch up, and then from a watch.
 
-Event numbers have no gaps, so a missing number shows that an event is gone. The watch is only a shortcut. Whenever it
+TopicEvent numbers have no gaps, so a missing number shows that an event is gone. The watch is only a shortcut. Whenever it
 reports anything but the next event, the reader closes it and reads a page.
 """
 
@@ -31,7 +31,7 @@ from twisted_kv.errors import (
     ValueTooLarge,
     WrongType,
 )
-from twisted_kv.state_machine.keys.topics import Head, event_key, number_in, parse_head
+from twisted_kv.state_machine.keys.topics import TopicHead, event_key, number_in, parse_head
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 
@@ -41,7 +41,7 @@ PAGE_EVENTS_MAX: Final = 1000
 _POSITION: Final = re.compile(r"([0-9]{1,15})(?:-([0-9a-f]{1,16}))?")
 
 
-class Position(NamedTuple):
+class EventPosition(NamedTuple):
     """The place after an event.
 
     Attributes:
@@ -56,11 +56,11 @@ class Position(NamedTuple):
         return f"{self.number}-{self.revision:x}" if self.revision else str(self.number)
 
 
-def parse_position(given: object) -> Position | None:
+def parse_position(given: object) -> EventPosition | None:
     """Parse an event's position or number. None and "" stand for the oldest kept event, and give None.
 
     >>> parse_position(" 17-1f"), parse_position(17), parse_position("")
-    (Position(number=17, revision=31), Position(number=17, revision=0), None)
+    (EventPosition(number=17, revision=31), EventPosition(number=17, revision=0), None)
     """
     if given is None or given == "":
         return None
@@ -70,10 +70,10 @@ def parse_position(given: object) -> Position | None:
         raise BadRequest("the number of an event has at most 15 digits")
     if (found := _POSITION.fullmatch(str(given).strip())) is None:
         raise BadRequest(f"{quote(str(given))} is not the position or number of an event")
-    return Position(int(found[1]), int(found[2] or "0", 16))
+    return EventPosition(int(found[1]), int(found[2] or "0", 16))
 
 
-class Event(Generic[V]):
+class TopicEvent(Generic[V]):
     """An event of a topic.
 
     Attributes:
@@ -83,7 +83,7 @@ class Event(Generic[V]):
 
     def __init__(self, entry: Entry, codec: PlainCodec) -> None:
         self.number = number_in(entry.key)
-        self.position = str(Position(self.number, entry.created))
+        self.position = str(EventPosition(self.number, entry.created))
         self._entry = entry
         self._codec = codec
         self._decoded: list[V] = []
@@ -96,7 +96,7 @@ class Event(Generic[V]):
         return self._decoded[0]
 
     def __repr__(self) -> str:
-        return f"<Event {self.number}>"
+        return f"<event {self.number}>"
 
 
 class StoredEvents:
@@ -108,7 +108,7 @@ class StoredEvents:
         self.head = head
         self._end = head + ":"  # the character after the digits
 
-    async def page(self, after: Position, count: int, timeout: float | None) -> tuple[Position, list[Entry]]:
+    async def page(self, after: EventPosition, count: int, timeout: float | None) -> tuple[EventPosition, list[Entry]]:
         """Return a position with its revision, if that is known, and up to ``count`` events that directly follow it.
 
         Raises:
@@ -127,9 +127,9 @@ class StoredEvents:
             entries.append(entry)
         if not entries and head.last > after.number:
             raise EventsMissed(f"event {after.number + 1} of the topic {self.name!r} has expired or was deleted")
-        return Position(after.number, revision), entries
+        return EventPosition(after.number, revision), entries
 
-    async def bounds(self, timeout: float | None) -> tuple[int, Head]:
+    async def bounds(self, timeout: float | None) -> tuple[int, TopicHead]:
         """Return the number of the oldest kept event, or of the next event if none is kept, and the head.
 
         After the retention was shortened, older events can outlive newer ones. They no longer count as kept.
@@ -145,11 +145,11 @@ class StoredEvents:
             low, high = (low, middle) if await self._are_kept(middle, end, timeout) else (middle + 1, high)
         return high, head
 
-    async def last_position(self, timeout: float | None) -> Position:
+    async def last_position(self, timeout: float | None) -> EventPosition:
         """Return the position after the newest event."""
         (head,) = await self._read(timeout)
         _, last = await self._read(timeout, Step(READ_STEP, event_key(self.head, head.last), lacks_values=True))
-        return Position(head.last, 0 if last is None else Entry(*last).created)
+        return EventPosition(head.last, 0 if last is None else Entry(*last).created)
 
     async def _are_kept(self, first: int, end: int, timeout: float | None) -> bool:
         if first == end:
@@ -174,7 +174,7 @@ class EventCursor:
         position: the position after the events that were taken, or None to start at the oldest kept event.
     """
 
-    def __init__(self, events: StoredEvents, watch_requests: WatchRequests, position: Position | None) -> None:
+    def __init__(self, events: StoredEvents, watch_requests: WatchRequests, position: EventPosition | None) -> None:
         self.position = position
         self._events = events
         self._clock = events.router.clock
@@ -194,7 +194,7 @@ class EventCursor:
 
     def restart_at(self, number: int) -> None:
         """Continue after the event with this number, and read the following events again."""
-        self.position = Position(number)
+        self.position = EventPosition(number)
         self._buffer.clear()
         self.stop_watching()
 
@@ -205,7 +205,7 @@ class EventCursor:
     def take(self) -> Entry:
         """Remove and return the next event, after ``fill`` has returned True."""
         entry = self._buffer.popleft()
-        self.position = Position(number_in(entry.key), entry.created)
+        self.position = EventPosition(number_in(entry.key), entry.created)
         return entry
 
     async def fill(self, ends_at: float) -> bool:
@@ -237,7 +237,7 @@ class EventCursor:
 
     async def _read_page(self) -> None:
         while True:
-            after = self.position or Position((await self._events.bounds(None))[0] - 1)
+            after = self.position or EventPosition((await self._events.bounds(None))[0] - 1)
             try:
                 after, entries = await self._events.page(after, self._page_events, None)
                 break
@@ -282,7 +282,7 @@ class EventCursor:
 class EventWaits:
     """The base class of the objects that wait for events: it makes ``next`` outlast outages."""
 
-    def __init__(self, events: StoredEvents, watch_requests: WatchRequests, after: Position | None) -> None:
+    def __init__(self, events: StoredEvents, watch_requests: WatchRequests, after: EventPosition | None) -> None:
         self._router = events.router
         self._clock = events.router.clock
         self._cursor = EventCursor(events, watch_requests, after)
@@ -352,15 +352,15 @@ class TopicReader(EventWaits, Generic[V]):
     """An iterator over a topic's events that stores nothing: ``async for event in topic.follow(after=position)``."""
 
     def __init__(
-        self, events: StoredEvents, watch_requests: WatchRequests, after: Position | None, codec: PlainCodec
+        self, events: StoredEvents, watch_requests: WatchRequests, after: EventPosition | None, codec: PlainCodec
     ) -> None:
         super().__init__(events, watch_requests, after)
         self._codec = codec
 
     @overload
-    def next(self, *, wait: None = None) -> Deferred[Event[V]]: ...
+    def next(self, *, wait: None = None) -> Deferred[TopicEvent[V]]: ...
     @overload
-    def next(self, *, wait: Seconds | None) -> Deferred[Event[V] | None]: ...
+    def next(self, *, wait: Seconds | None) -> Deferred[TopicEvent[V] | None]: ...
     def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
         """Wait for the next event, even during an outage. Fails with EventsMissed if that event is no longer kept.
 
@@ -370,12 +370,12 @@ class TopicReader(EventWaits, Generic[V]):
         """
         return ensureDeferred(self._wait_for(self._next, wait))
 
-    def return_unused(self, event: Event[V]) -> None:
+    def return_unused(self, event: TopicEvent[V]) -> None:
         """Put back the last event, which the program did not receive."""
         self._cursor.move_to(event.number - 1)
 
-    async def _next(self, ends_at: float) -> Event[V] | None:
-        return Event(self._cursor.take(), self._codec) if await self._cursor.fill(ends_at) else None
+    async def _next(self, ends_at: float) -> TopicEvent[V] | None:
+        return TopicEvent(self._cursor.take(), self._codec) if await self._cursor.fill(ends_at) else None
 
-    async def __anext__(self) -> Event[V]:
+    async def __anext__(self) -> TopicEvent[V]:
         return await self._iterate(self.next())

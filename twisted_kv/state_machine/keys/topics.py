@@ -1,4 +1,4 @@
-"""The keys of a topic, and the transaction step that publishes an event (docs/internals/topics.md).
+"""The keys of a topic, and the transaction step that publishes an event (docs/internals/event-log.md).
 
 A topic consists of the ordinary keys below, which start with ``topic/{NAME}/`` and are therefore in one shard.
 
@@ -32,7 +32,7 @@ TOPIC_KEY: Final = re.compile(r"topic/\{([^{}]+)\}/(events|consumers|claims)/(.*
 _HEAD: Final = re.compile(r"([0-9]{1,15}) ([1-9][0-9]{0,15})")
 
 
-class Head(NamedTuple):
+class TopicHead(NamedTuple):
     """The number of a topic's last event, and the time to live of new events."""
 
     last: int = 0
@@ -43,16 +43,16 @@ class Head(NamedTuple):
         return f"{self.last} {self.keep_ms}"
 
 
-def parse_head(value: Value | None) -> Head | None:
+def parse_head(value: Value | None) -> TopicHead | None:
     """Parse the value of a head key, which is None in a new topic. Return None if something else is stored there.
 
     >>> parse_head("17 1000"), parse_head(None).last, parse_head("17")
-    (Head(last=17, keep_ms=1000), 0, None)
+    (TopicHead(last=17, keep_ms=1000), 0, None)
     """
     if value is None:
-        return Head()
+        return TopicHead()
     found = _HEAD.fullmatch(value) if isinstance(value, str) else None
-    return Head(int(found[1]), int(found[2])) if found and int(found[2]) <= TTL_MS_MAX else None
+    return TopicHead(int(found[1]), int(found[2])) if found and int(found[2]) <= TTL_MS_MAX else None
 
 
 def is_head(key: str) -> bool:

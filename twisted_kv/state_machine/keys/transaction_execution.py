@@ -17,7 +17,7 @@ from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
 from twisted_kv.state_machine.keys.records import entry_of, make_record, next_record, numbers_of, value_in
-from twisted_kv.state_machine.keys.topics import PUBLISH, Head, event_key, parse_head
+from twisted_kv.state_machine.keys.topics import PUBLISH, TopicHead, event_key, parse_head
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import PUT, RULES, size_of, total_size
 from twisted_kv.state_machine.quoting import quote
@@ -395,7 +395,7 @@ class _Execution:
         record = self._record(step.key)
         if (old := parse_head(None if record is None else value_in(record))) is None:
             raise _StepRefused("WrongType", f"{quote(step.key)}: the value is not the head of a topic")
-        head = Head(old.last + 1, step.ttl_ms or old.keep_ms)
+        head = TopicHead(old.last + 1, step.ttl_ms or old.keep_ms)
         yield from self._change(Step(PUT, step.key, head.encode()))
         yield from self._change(Step(PUT, event_key(step.key, head.last), step.text, step.data, head.keep_ms))
         yield STEP_WORK
