@@ -75,6 +75,7 @@ def test_an_older_worker_is_marked_only_if_all_members_do_so(level: int, is_lock
 @given(st.lists(st.sampled_from(["waits", "runs", "runs", "runs", "abandoned"]), max_size=40), st.data())
 def test_any_queue_is_worked_off_as_in_the_model(states: list[str], data: st.DataObject) -> None:
     queue, names = Queue(), data.draw(st.permutations(range(len(states))))
+    names = [data.draw(st.sampled_from(["", "", "t", "0.000t", "0.099t", "u.101t"])) + str(name) for name in names]
     for name, state in zip(names, states, strict=True):
         kinds = {"waits": ["waiting"], "runs": ["running", "worker"], "abandoned": ["running"]}[state]
         queue.put(**{f"{kind}_{name}": "1" for kind in ("value", *kinds)})
@@ -83,12 +84,36 @@ def test_any_queue_is_worked_off_as_in_the_model(states: list[str], data: st.Dat
         queue.lock(f"value/{name}")
     taken = set()
     while not isinstance(job := queue.change(TakeJob(len(taken) + 1, 1000)), NoJob):
-        taken.add(int(job.name))
+        taken.add(job.name)
         if job.token % 2:
             assert queue.change(FinishJob(len(taken), job.name, job.token)) == FinishedJob("removed")
     available = {name for name, state in zip(names, states, strict=True) if state != "runs"}
     assert taken == available - locked
     assert job.is_locked == bool(available & locked)
+
+
+@pytest.mark.parametrize(("level", "name"), [(5, "t1"), (6, "0.000t2")])
+@pytest.mark.parametrize("kind", ["waiting", "running"])
+def test_priorities_count_only_if_all_members_know_them(level: int, name: str, kind: str) -> None:
+    queue = Queue()
+    queue.put(waiting_t1="0")
+    queue.put(**{f"{kind}_0.000t2": "0"})
+    take = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), queue._session, 3, 3)
+    assert JOB_RESULTS.decode(finish(queue.shard.execute(take, LIMIT, level=level)).value).name == name
+
+
+@pytest.mark.parametrize("others", [[], ["u.101t"]])
+def test_an_upgrade_keeps_the_index_of_a_queue_without_priorities(others: list[str]) -> None:
+    queue, names = Queue(), [f"t{number}" for number in range(30, 10, -1)]
+    for name in others + names:
+        queue.put(**{f"waiting_{name}": "0"})
+    keys = queue.shard.keys
+    finish(keys.creation_orders.by_age(keys, QUEUE + "waiting/", QUEUE + "waiting0"))
+    [before] = keys.creation_orders._indexes
+    assert queue.change(TakeJob(1, 1000)).name == names[0]
+    assert (keys.creation_orders._indexes == [before]) == (not others)
+    queue.put(**{"waiting_0.099t": "0", "waiting_t0": "0"})
+    assert [queue.change(TakeJob(2 + n, 1000)).name for n in range(21)] == ["0.099t", *names[1:], "t0"]
 
 
 def test_only_the_present_worker_finishes_a_job() -> None:

@@ -41,6 +41,16 @@ def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
     assert QueueCounts(follower).read() == {}
 
 
+@pytest.mark.parametrize("priority", [100, 0, -100])
+def test_the_oldest_job_can_have_any_priority(cluster: SimulatedCluster, priority: int) -> None:
+    clerk = cluster.clerk()
+    clerk.router.unix_time = time.time
+    cluster.run(clerk.transact(then=[Enqueue("q", "new", priority=each) for each in (100, 5, 0, -100)]))
+    clerk.router.unix_time = lambda: time.time() - 1000
+    cluster.run(clerk.queue("q").put("old", priority=priority))
+    assert QueueCounts(members(cluster)[0]).read()["q"].oldest_seconds >= 1000
+
+
 @pytest.mark.slow
 def test_partitions_count_as_one_queue(cluster: SimulatedCluster) -> None:
     counts, queue = QueueCounts(members(cluster)[0], queues_max=1), cluster.clerk().queue("q", partitions=8)

@@ -113,10 +113,18 @@ class TypedView(Generic[T]):
         tx.put(key, self._encode_in(tx, key, value), **options)
 
     def enqueue_in(
-        self, tx: TransactionWrites, queue: str, value: T, *, delay: Seconds = 0.0, id: str | None = None
+        self,
+        tx: TransactionWrites,
+        queue: str,
+        value: T,
+        *,
+        delay: Seconds = 0.0,
+        id: str | None = None,
+        priority: int = 0,
     ) -> None:
         """Add a job in a transaction, like ``Tx.enqueue``."""
-        tx.enqueue(queue, self._codec.encode_changed(value, "", _ORIGINALS.get(tx) or Originals()), delay=delay, id=id)
+        stored = self._codec.encode_changed(value, "", _ORIGINALS.get(tx) or Originals())
+        tx.enqueue(queue, stored, delay=delay, id=id, priority=priority)
 
     def publish_in(self, tx: TransactionWrites, topic: str, value: T, *, keep: Seconds | None = None) -> None:
         """Add an event in a transaction, like ``Tx.publish``."""

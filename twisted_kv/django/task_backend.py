@@ -86,7 +86,7 @@ class TaskBackend(BaseTaskBackend):
         message, delay = record.encode(), as_ttl(record.seconds_until_due())
         return [
             Put(self.result_key(record.id), with_spare_room(message), self.result_ttl(record, delay)),
-            Enqueue(self.stored_name(record.queue), message, delay, record.id),
+            Enqueue(self.stored_name(record.queue), message, delay, record.id, record.priority),
         ]
 
     def relay_waiting(self) -> None:

@@ -32,6 +32,8 @@ JOURNAL_LEVEL: Final = 6
 """Groups have stamps, and shards have journals (journal_commands)."""
 TOPIC_LEVEL: Final = 6
 """Transactions can publish events (keys/topics)."""
+PRIORITY_LEVEL: Final = 6
+"""A take prefers the jobs with the highest priority (keys/job_names)."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

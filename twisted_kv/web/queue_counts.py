@@ -11,9 +11,8 @@ from twisted_kv.state_machine.keys.job_names import (
     COUNTED_KINDS,
     JobCounts,
     counts_from,
-    priority_of,
+    priorities_in_use,
     range_by_time,
-    range_of_priority,
     sum_of_counts,
 )
 from twisted_kv.state_machine.keys.job_partitions import (
@@ -71,9 +70,5 @@ class QueueCounts(LeaderCounts[list[tuple[dict[str, int], list[str]]]]):
 
 def _oldest_keys(order: KeyOrder, prefix: str) -> list[str]:
     """Return the value key of the oldest job of each priority."""
-    (start, end), found = range_of_kind(prefix, "value"), list[str]()
-    while (key := next(order.range(start, end), None)) is not None:
-        priority = priority_of(key.removeprefix(f"{prefix}value/"))
-        found += islice(order.range(*range_by_time(prefix, priority)), 1)
-        _, start = range_of_priority(prefix, "value", priority)
-    return found
+    ranges = [range_by_time(prefix, priority) for priority in priorities_in_use(order, prefix, "value")]
+    return [key for each in ranges for key in islice(order.range(*each), 1)]

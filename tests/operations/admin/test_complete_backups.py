@@ -49,6 +49,8 @@ def test_jobs_keep_their_order(tmp_path: Path, way: str) -> None:
             name = f"{number * 37 % 100:016x}"
             job = {f"queue/{{mail}}/value/{name}": str(number), f"queue/{{mail}}/waiting/{name}": "0"}
             old.run(clerk.put_many(job, atomic=True))
+        for value, priority in (("last", -1), ("first", 1)):
+            old.run(clerk.queue("mail").put(value, priority=priority))
         archive, lines = take_backup(old, tmp_path / "b"), dumped(old)
         if way == "directory":
             lines = b"".join(map(key_pages.encode_page, read_keys(stopped(old, "g100-1")))).decode().splitlines()
@@ -69,7 +71,7 @@ def test_jobs_keep_their_order(tmp_path: Path, way: str) -> None:
                     values.append(job.value)
             return values
 
-        assert new.run(work()) == [str(number) for number in range(100)]
+        assert new.run(work()) == ["first", *map(str, range(100)), "last"]
         assert len(new.dead) == 1
 
 

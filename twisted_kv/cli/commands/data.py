@@ -249,8 +249,8 @@ def transact(options: ConnectionOptions, file: BinaryIO) -> int:
 
     Prints the results as JSON. Exits with 1 if the conditions are not met, or 2 if the transaction is invalid.
 
-    The steps are put, append, delete, increment, get, publish and enqueue (which also takes delay and id). The
-    conditions are revision, created, version, value and exists. Use - as FILE for standard input.
+    The steps are put, append, delete, increment, get, publish and enqueue (which also takes delay, id and priority).
+    The conditions are revision, created, version, value and exists. Use - as FILE for standard input.
 
     \b
     {"when": [{"key": "cart/42", "exists": false}],

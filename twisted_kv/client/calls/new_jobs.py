@@ -58,7 +58,6 @@ class TrackedEnqueue(Enqueue, frozen=True, kw_only=True):
 
     receipt: Receipt
     partitions: int = 1
-    priority: int = 0
 
 
 async def prepare_jobs(
@@ -166,7 +165,7 @@ class NewJobs:
         partition, delay = self._partition_of(job), checked_delay(job.delay)
         prefix = self._queues[job.queue].prefix(partition)
         self._number += 1 if self._layouts[job.queue].size == 1 else 1 + (partition - self._number - 1) % PARTITIONS_MAX
-        name = job_name(self._now + delay, self._number, job.id, checked_priority(getattr(job, "priority", 0)))
+        name = job_name(self._now + delay, self._number, job.id, checked_priority(job.priority))
         value, waiting, running, worker = job_keys(prefix, name)
         steps: list[AnyStep] = [Put(value, job.value), Put(running if delay else waiting, "0")]
         if delay:

@@ -111,9 +111,11 @@ class TransactionWrites:
         """
         self._add(Increment(key, by, ttl))
 
-    def enqueue(self, queue: str, value: Value, *, delay: Seconds = 0.0, id: str | None = None) -> None:
-        """Add a job to the named queue. ``delay`` and ``id`` work as for ``JobQueue.put``."""
-        self._add(Enqueue(queue, value, delay, id))
+    def enqueue(
+        self, queue: str, value: Value, *, delay: Seconds = 0.0, id: str | None = None, priority: int = 0
+    ) -> None:
+        """Add a job to the named queue. ``delay``, ``id`` and ``priority`` work as for ``JobQueue.put``."""
+        self._add(Enqueue(queue, value, delay, id, priority))
 
     def publish(self, topic: str, value: Value, *, keep: Seconds | None = None) -> None:
         """Add an event to the named topic. ``keep`` works as for ``Clerk.topic``.

@@ -87,7 +87,9 @@ def _step(part: Mapping[str, Any], location: str) -> AnyStep | Enqueue:
     kind = _STEPS[names[0]]
     fields = _with_value({"key": part[names[0]]} | {name: part[name] for name in part if name != names[0]}, location)
     needed = {"key", "value"} if kind in (Put, Append, Enqueue, Publish) else {"key"}
-    optional = {Increment: {"by", "ttl"}, Put: {"ttl"}, Publish: {"keep"}, Enqueue: {"delay", "id"}}.get(kind, set())
+    optional = {Increment: {"by", "ttl"}, Put: {"ttl"}, Publish: {"keep"}, Enqueue: {"delay", "id", "priority"}}.get(
+        kind, set()
+    )
     _check_fields(fields, needed, optional, location)
     return kind(fields.pop("key"), **fields)
 

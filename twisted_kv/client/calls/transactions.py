@@ -100,15 +100,16 @@ class Get(msgspec.Struct, frozen=True):
 class Enqueue(msgspec.Struct, frozen=True):
     """A transaction step that adds a job to a queue. Its result is None.
 
-    A queue's keys use its name as their tag. ``delay`` and ``id`` work as for ``JobQueue.put``. An Enqueue counts as
-    two steps, plus two for ``delay`` and two for ``id``. If the ID is already in use, this step is skipped and the
-    others are still executed.
+    A queue's keys use its name as their tag. ``delay``, ``id`` and ``priority`` work as for ``JobQueue.put``. An
+    Enqueue counts as two steps, plus two for ``delay`` and two for ``id``. If the ID is already in use, this step is
+    skipped and the others are still executed.
     """
 
     queue: str
     value: Any
     delay: Seconds = 0.0
     id: str | None = None
+    priority: int = 0
 
 
 class Publish(msgspec.Struct, frozen=True):

@@ -338,9 +338,7 @@ class JobQueue(Generic[V, W]):
             stored = self._codec.encode(value)
         except WrongType as refusal:
             return fail(refusal)
-        job = TrackedEnqueue(
-            self._name, stored, delay, id, priority=priority, receipt=Receipt(), partitions=self._partitions
-        )
+        job = TrackedEnqueue(self._name, stored, delay, id, priority, receipt=Receipt(), partitions=self._partitions)
         return ensureDeferred(self._put(job, timeout))
 
     def count(self) -> Deferred[int]:

@@ -75,7 +75,7 @@ def check_composite(
     """Validate the operations that can affect several keys, and fill in ``extents`` and ``deletions``."""
     for index, operation in enumerate(write.command.operations):
         if operation.verb == CHANGE_JOB:
-            write.extents[index] = extent_of_jobs(operation.key)
+            write.extents[index] = extent_of_jobs(operation.key, machine.level)
         elif operation.verb == CHANGE_LEASE:
             if (change := LEASE_CHANGES.decode(operation.value)).action == "revoke":
                 count = machine.count_leased(operation.key, change.lease)

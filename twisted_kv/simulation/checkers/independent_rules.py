@@ -136,6 +136,18 @@ def job_of_key(key: str) -> str:
     return f"{queue}}}/{names[-1]}" if queue.startswith("queue/{") and segments.get(kind) == len(names) else ""
 
 
+def job_priority(name: str) -> int:
+    """Return the priority of a job: the lowest one whose prefix does not sort after the name.
+
+    >>> job_priority("0.095t1"), job_priority("t1-0.095"), job_priority("u.200t1")
+    (5, 0, -100)
+    """
+    if "0/" <= name < "u.101":
+        return 0
+    letter, priorities = ("0", range(1, 100)) if name < "0/" else ("u", range(-100, 0))
+    return next((each for each in priorities if name >= f"{letter}.{100 - each:03}"), 100)
+
+
 def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any, Done | ErrorOutcome]:
     """Return the value after an operation, and its outcome."""
     match verb:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from twisted_kv.common.entry import Entry
-from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, job_of_key, room_needed
+from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, job_of_key, job_priority, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
@@ -113,6 +113,7 @@ class ModelKeys:
         self.leases: dict[int, ModelLease] = {}
         self.locks: dict[Any, ModelLock] = {}
         self.lets_jobs_grow = False
+        self.has_priorities = True
         self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory(limits)
@@ -485,7 +486,7 @@ class ModelKeys:
         free = [name for name in waiting if not self.must_wait(_job_steps(queue, name))]
         if not free:
             return NoJob(self.revision, is_locked=bool(waiting or abandoned))
-        name = min(free, key=lambda name: (waiting[name].created, name))
+        name = min(free, key=lambda name: (-self.has_priorities * job_priority(name), waiting[name].created, name))
         self._change_lease(LeaseChange("grant", change.lease, change.ttl_ms), queue, caller)
         attempt, worker = int(waiting[name].value) + 1, f"{queue}worker/{name}"
         self._delete([f"{queue}waiting/{name}"])

@@ -60,7 +60,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Decide, FinishPart, LockPart, TransactionId
-from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
+from twisted_kv.state_machine.feature_level import PRIORITY_LEVEL, SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.batches import Committed, LockedBatch
 from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
@@ -262,6 +262,7 @@ class ReferenceModel:
     def _follow_level(self, shards: Iterable[int], machine: Any) -> None:
         for shard in shards:
             self._shard(shard).keys.lets_jobs_grow = machine.level >= SAFE_DEFAULTS_LEVEL
+            self._shard(shard).keys.has_priorities = machine.level >= PRIORITY_LEVEL
 
     def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
         if step.id[0] in self._forgotten:

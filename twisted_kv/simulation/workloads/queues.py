@@ -40,6 +40,7 @@ PARTITIONED_SHARE: Final = 0.5
 RAISE_SHARE: Final = 0.3
 """Share of jobs before which a client asks for one more partition."""
 PARTITIONS_MAX: Final = 9
+PRIORITIES: Final = (0, 0, 0, 1, 100, -100)
 ID_SHARE: Final = 0.6
 JOBS_PER_ID: Final = 3
 CONFIRMING_SHARE: Final = 0.4
@@ -141,17 +142,18 @@ class QueueClient(ClerkOwner):
         self._count += 1
         others = [Put(self._other_key, "")] if chance(self._random, CROSS_SHARD_SHARE) else []
         value, delay, id = f"{self._name}/{self._count}", one_of(self._random, (0.0, 0.0, 0.3)), None
+        priority = one_of(self._random, PRIORITIES)
         if chance(self._random, ID_SHARE):
             id = f"id-{self._records.id_count // JOBS_PER_ID}"
             self._records.id_count += 1
 
         async def add(tx: Tx) -> None:
-            tx.enqueue(self._queue, value, delay=delay, id=id)
+            tx.enqueue(self._queue, value, delay=delay, id=id, priority=priority)
 
         if partitions is not None:
-            await clerk.queue(self._queue, partitions=partitions).put(value, delay=delay, id=id)
+            await clerk.queue(self._queue, partitions=partitions).put(value, delay=delay, id=id, priority=priority)
         elif others or chance(self._random, 0.5):
-            await clerk.transact(then=[*others, Enqueue(self._queue, value, delay, id)])
+            await clerk.transact(then=[*others, Enqueue(self._queue, value, delay, id, priority)])
         else:
             await clerk.transaction(add)
 

@@ -10,6 +10,7 @@ from sys import maxsize
 from typing import NamedTuple
 
 from twisted_kv.common.codec import Malformed
+from twisted_kv.state_machine.keys.job_execution import waiting_ranges
 from twisted_kv.state_machine.keys.jobs import range_of_kind
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.settings import MachineSettings
@@ -24,6 +25,7 @@ class NeededRange(NamedTuple):
         key: any key of that shard.
         keys_max: the maximum number of keys that are visited in the range.
         is_by_age: whether they are needed in the order of their creation.
+        take_level: for a take from the queue ``key``, the feature level. Its next jobs must be indexed by age.
     """
 
     key: str
@@ -31,12 +33,15 @@ class NeededRange(NamedTuple):
     end: str
     keys_max: int
     is_by_age: bool = False
+    take_level: int | None = None
 
     def prepare(self, keys: KeyTable) -> Work[None]:
         """Sort the keys. If this work is abandoned at a pause, a later call resumes it."""
         yield from keys.order.sort()
         if self.is_by_age:
             yield from keys.creation_orders.prepare(keys, self.start, self.end)
+        elif self.take_level is not None and (first := next(waiting_ranges(keys, self.key, self.take_level), None)):
+            yield from keys.creation_orders.prepare(keys, *first)
 
 
 class Extent:
@@ -77,9 +82,9 @@ def extent_of(transaction: Transaction, key: str | None = None) -> Extent:
     return Extent(len(parts), [_range_of(part, key or part.key, part.end) for part in parts if part.end is not None])
 
 
-def extent_of_jobs(queue: str) -> Extent:
+def extent_of_jobs(queue: str, level: int) -> Extent:
     """Return the amount of work needed to take a job from a queue."""
-    return Extent(1, [NeededRange(queue, *range_of_kind(queue, "waiting"), keys_max=1, is_by_age=True)])
+    return Extent(1, [NeededRange(queue, *range_of_kind(queue, "waiting"), keys_max=1, take_level=level)])
 
 
 def in_pieces[T](items: Iterable[T], count_keys: Callable[[T], int], piece_keys: int) -> Iterator[list[T]]:

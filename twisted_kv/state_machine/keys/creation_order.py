@@ -52,6 +52,10 @@ class _Index:
         self.end = end
         self.order: Any = SortedList()
 
+    def has_only(self, start: str, end: str, order: KeyOrder) -> bool:
+        """Return whether this index covers a range, and has no keys outside it."""
+        return self.start <= start and end <= self.filled_to and order.count(start, end) == len(self.order)
+
 
 class CreationOrders:
     """A shard's indexes of keys by creation order. Each index covers one key range.
@@ -110,10 +114,15 @@ class CreationOrders:
             first = [*islice(keys.order.range(start, end), SHORT_KEYS + 1)]
             if len(first) <= SHORT_KEYS:
                 return SortedList(_with_ages(keys, first))
-            self._remove(positions)
-            index = _Index(start, end)
-            self.starts.insert(positions.start, start)
-            self._indexes.insert(positions.start, index)
+            if index is not None and index.has_only(start, end, keys.order):
+                # A queue's range shrinks like this when its group starts to use priorities. A rebuild would stall it.
+                self.starts[positions.start] = index.start = start
+                index.filled_to = index.end = end
+            else:
+                self._remove(positions)
+                index = _Index(start, end)
+                self.starts.insert(positions.start, start)
+                self._indexes.insert(positions.start, index)
         step_keys = max(1, keys.settings.sorted_keys // 50)
         while index.filled_to != end:
             yield from keys.order.sort()

@@ -1,12 +1,14 @@
 """Computes the effect of taking or finishing a job (state_machine/keys/jobs) without applying it."""
 
 from bisect import bisect_left
-from collections.abc import Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final
 
 from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.feature_level import PRIORITY_LEVEL
 from twisted_kv.state_machine.keys.footprints import Access, Footprint
+from twisted_kv.state_machine.keys.job_names import priorities_in_use, priority_of, range_of_priority
 from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, OLDER_WORKER_KEY, parse_layout
 from twisted_kv.state_machine.keys.jobs import (
     JOB_RESULTS,
@@ -31,7 +33,7 @@ RETURNED_MAX: Final = 8
 """The most abandoned jobs that one take requeues. It affects replicated results, so it must not change."""
 
 
-def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
+def take_job(keys: KeyTable, prefix: str, change: TakeJob, level: int) -> Work[Effect]:
     """Return the effect of a TakeJob. It changes keys only if a job is taken."""
     revision = keys.revision + 1
     changed: dict[str, Value | None] = {}
@@ -50,13 +52,10 @@ def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
         _, waiting, running, _ = job_keys(prefix, name)
         changed[running], changed[waiting] = None, next_record(None, keys.get(running) or "", revision)
         yield 4 * STEP_WORK
-    start, end = range_of_kind(prefix, "waiting")
-    oldest_first = yield from keys.creation_orders.by_age(keys, start, end)
-    for name in chain((key[len(start) :] for key in oldest_first), returned):
-        if is_free(name):
-            break
-        yield STEP_WORK
-    else:
+    name = yield from _first_waiting(keys, prefix, level, is_free)
+    if returned and (name is None or (level >= PRIORITY_LEVEL and priority_of(returned[0]) > priority_of(name))):
+        name = returned[0]
+    if name is None:
         return Effect({}, {}, Done(JOB_RESULTS.encode(NoJob(keys.revision, is_locked))))
     value_key, waiting, running, worker = job_keys(prefix, name)
     attempt = 1 + max(0, min(to_number(value_in(changed.get(waiting) or keys.records[waiting])) or 0, 2**62))
@@ -67,6 +66,25 @@ def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
     text, data = (value, None) if isinstance(value, str) else (None, value)
     ends = dict.fromkeys(changed, NO_END) | {worker: End(0, change.lease)}
     return Effect(changed, ends, Done(JOB_RESULTS.encode(TakenJob(name, text, data, attempt, revision))))
+
+
+def waiting_ranges(keys: KeyTable, prefix: str, level: int) -> Iterator[tuple[str, str]]:
+    """Yield the ranges of ``waiting`` keys in the order in which jobs are taken. The keys must be sorted."""
+    if level < PRIORITY_LEVEL:
+        yield range_of_kind(prefix, "waiting")
+    else:
+        for priority in priorities_in_use(keys.order, prefix, "waiting"):
+            yield range_of_priority(prefix, "waiting", priority)
+
+
+def _first_waiting(keys: KeyTable, prefix: str, level: int, is_free: Callable[[str], bool]) -> Work[str | None]:
+    """Return the name of the first waiting job that is not locked."""
+    for start, end in waiting_ranges(keys, prefix, level):
+        for key in (yield from keys.creation_orders.by_age(keys, start, end)):
+            if is_free(name := key.removeprefix(f"{prefix}waiting/")):
+                return name
+            yield STEP_WORK
+    return None
 
 
 def mark_of_older_worker(keys: KeyTable, prefix: str, level: int) -> str | None:

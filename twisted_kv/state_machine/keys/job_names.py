@@ -19,11 +19,13 @@ name as one without a time.
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 from urllib.parse import unquote
 
 import msgspec
+
+from twisted_kv.state_machine.keys.key_order import KeyOrder
 
 NUMBER_BITS: Final = 48
 ID_CHARACTERS_MAX: Final = 256
@@ -101,6 +103,14 @@ def range_of_priority(prefix: str, kind: str, priority: int) -> tuple[str, str]:
     start, index = f"{prefix}{kind}/", PRIORITY_MAX - priority
     end = start + _BOUNDS[index] if index < len(_BOUNDS) else f"{prefix}{kind}0"
     return start + _BOUNDS[index - 1] if index else start, end
+
+
+def priorities_in_use(order: KeyOrder, prefix: str, kind: str) -> Iterator[int]:
+    """Yield the priorities that have keys of this kind in a queue, highest first. ``order`` must be sorted."""
+    start, end = f"{prefix}{kind}/", f"{prefix}{kind}0"
+    while (key := next(order.range(start, end), None)) is not None:
+        yield (priority := priority_of(key.removeprefix(f"{prefix}{kind}/")))
+        _, start = range_of_priority(prefix, kind, priority)
 
 
 def range_by_time(prefix: str, priority: int) -> tuple[str, str]:

@@ -5,7 +5,7 @@ A queue consists of the ordinary keys below, which share one tag and are therefo
 
 ==================  ============================================================================
  value/JOB           what the program has put into the queue; deleted when the job is done or has failed
- waiting/JOB         how often the job has begun; the oldest of these keys is the next job
+ waiting/JOB         how often the job has begun; the oldest of these keys with the highest priority is the next job
  running/JOB         the same, while a worker does the job, or while it is delayed
  worker/JOB          ends with the lease of this worker, or with the delay; then the job is *abandoned*
  delayed/JOB         exists during a delay, so that the key above is not counted as a busy worker
@@ -21,8 +21,9 @@ of attempts: the worker that ends the last attempt, or takes the job after that,
 A take and a finish are one request each, whatever the number of jobs. After a restart or a move of the shard, a server
 first sorts the jobs.
 
-Taking a job never scans the whole queue. The oldest waiting job comes from an index (creation_order). A range of names
-contains an abandoned job if it has more ``running`` keys than ``worker`` keys, so a binary search finds the first one.
+Taking a job never scans the whole queue. Each priority is a range of names, whose oldest waiting job comes from an
+index (creation_order). A range of names contains an abandoned job if it has more ``running`` keys than ``worker`` keys,
+so a binary search finds the first one, which has the highest priority.
 """
 
 import re
@@ -40,7 +41,7 @@ _QUEUE_PREFIX: Final = re.compile(r"queue/\{[^{}]+\}/")
 
 
 class TakeJob(msgspec.Struct, frozen=True, array_like=True, tag="take"):
-    """Requeue some abandoned jobs, then start the oldest waiting job with a new lease.
+    """Requeue some abandoned jobs, then start the oldest waiting job of the highest priority with a new lease.
 
     This never waits for a transaction: it skips locked jobs. Result: TakenJob, or NoJob, in which case no lease is
     granted.

@@ -339,7 +339,7 @@ class Shard:
             return outcome
         if limits is not None and (refusal := limits.refuse_take()):
             return refusal
-        changed, ends, outcome = yield from take_job(keys, operation.key, change)
+        changed, ends, outcome = yield from take_job(keys, operation.key, change, level)
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
             return TOO_MANY_RESULTS
         if changed:
