@@ -11,6 +11,7 @@ from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.simulation.world import rare_events
 from twisted_kv.simulation.world.disk import InjectedError
 from twisted_kv.simulation.world.rare_events import (
+    ARCHIVE_EVENTS,
     COUNTED_EVENTS,
     DESTINATION_EVENTS,
     LIKELY_PLANS,
@@ -57,6 +58,7 @@ def test_the_likely_plans_exist():
     ("plan", "events"),
     [
         ("transactions", TRANSACTION_EVENTS),
+        ("archives", ARCHIVE_EVENTS),
         ("outages", OUTAGE_EVENTS),
         ("memory", MEMORY_EVENTS),
         ("destinations", DESTINATION_EVENTS),

@@ -212,6 +212,14 @@ def test_many_changes_leave_the_journals_sooner(archived):
     archived.wait_until(lambda: not any(map(len, journals(archived))), 2.5)
 
 
+def test_changes_are_stored_promptly_after_the_clock_is_set_back(archived):
+    clerk, archiver = begin(archived)
+    archived.flush(archiver)
+    archived.offset -= 50
+    archived.cluster.run(clerk.put("key", "value"))
+    archived.wait_until(lambda: all_changes(archived), 6)
+
+
 def test_a_short_outage_of_the_destination_loses_nothing_and_frees_the_journals_afterward(archived):
     cluster, (clerk, archiver) = archived.cluster, begin(archived)
     archived.storage_error, times = OSError(errno.ENOSPC, "No space left on device"), []

@@ -49,8 +49,9 @@ _Range = tuple[str, str]
 def too_many_conflicts(attempts: int, keys: Sequence[str] = ()) -> KVError:
     """Return the error for a transaction that has no time for another attempt. ``keys`` are the contended keys."""
     named = f" ({', '.join([quote(key) for key in keys[:3]] + ['…'] * (len(keys) > 3))})" if keys else ""
+    when = "its only attempt" if attempts == 1 else f"each of its {attempts} attempts"
     return Conflict(
-        f"other clients changed the keys that the transaction read during each of its {attempts} attempts{named}; "
+        f"other clients changed the keys that the transaction read during {when}{named}; "
         "nothing was written. Try again, or give it a longer timeout"
     )
 

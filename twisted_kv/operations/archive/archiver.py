@@ -218,7 +218,7 @@ class Archiver:
         # The time at which each open stamp has begun. All changes before then have lower stamps.
         began: dict[int, float] = {}
         sealed_until, sealed_at = newest.until, self._clock.seconds()
-        self._resumed_from = newest.since
+        self._resumed_from, cut_at = newest.since, sealed_at
         while not feed.is_lost and feed.stored <= newest.last and newest.until < self._wall() + CLOCK_STEP_SECONDS:
             stamp = max(feed.stamp, *began, newest.last) + 1
             began[stamp] = self._wall()
@@ -228,8 +228,10 @@ class Archiver:
                 break
             for each in [each for each in began if each <= feed.sealed + 1]:
                 sealed_until, sealed_at = max(sealed_until, began.pop(each)), self._clock.seconds()
-            if feed.sealed > newest.last and self._is_due(sealed_until - newest.until):
-                newest = self._cut_segments(line, newest, feed.take(feed.sealed), sealed_until)
+            # After the clock is set back, only the steady one shows that a segment is due.
+            seconds = max(sealed_until - newest.until, sealed_at - cut_at - settings.stamp_seconds)
+            if feed.sealed > newest.last and self._is_due(seconds):
+                newest, cut_at = self._cut_segments(line, newest, feed.take(feed.sealed), sealed_until), sealed_at
             is_late = self._clock.seconds() - sealed_at > settings.late_seconds
             self._report(
                 feed.failure or f"shards {format_ranges(feed.late_shards())} are moving or locked" if is_late else ""

@@ -45,6 +45,7 @@ class CommittingBatch:
 
     Attributes:
         branches: the branch of each transaction that has executed steps, by position.
+        has_used_votes: whether a transaction has steps that another group must execute.
         errors: what the real machine has done wrong.
     """
 
@@ -55,6 +56,7 @@ class CommittingBatch:
         self._machine = machine
         self._copies: dict[ModelKeys, ModelKeys] = {}
         self.branches: dict[int, str] = {}
+        self.has_used_votes = False
         self.errors: list[str] = []
 
     def execute(self, candidate: BatchedTransaction, outcome: Done | ErrorOutcome, own: set[ModelKeys]) -> None:
@@ -91,6 +93,7 @@ class CommittingBatch:
             self.errors.append(f"expected: {expected}")
         others = tuple([each for each in steps if self._real_keys_of(each.key) not in own])
         execute_together(Transaction((), others), self._keys_of, limit, caller)
+        self.has_used_votes |= bool(others)
         if steps:
             self.branches[candidate.position] = branch
 

@@ -326,6 +326,8 @@ class ReferenceModel:
         remote = {self._shard(shard).keys: token for shard, token in tokens.items()}
         batch, used = CommittingBatch(command, partial(self._keys_of, machine), remote, machine), set[int]()
         is_unknown = False
+        for forgotten in command.forgotten:
+            self._check_finished(forgotten, count, name)
         for candidate, outcome in zip(command.candidates, result.outcomes, strict=True):
             operation, caller = candidate.operation, candidate.caller
             home = shard_of_key(operation.key, count)
@@ -350,12 +352,21 @@ class ReferenceModel:
                 self._report(MATCHES_MODEL, f"{name} answers {candidate} with {outcome}; {batch.errors.pop()}")
         if result.branches != batch.branches and not is_unknown:
             self._report(MATCHES_MODEL, f"{name} decides {command} as {result.branches}, not {batch.branches}")
+        if batch.has_used_votes and command.batch[0] not in serving:
+            self._report(MATCHES_MODEL, f"{name} commits {command}, but has no shard in which to store the decision")
         if result.branches and command.groups:
             self._shard(command.batch[0]).has_decided = True
         for shard, token in tokens.items():
             self._batch_locks[command.batch, shard] = token, result.branches
         for shard in sorted(used - self._forgotten):
             self._compare_keys(shard, sorted(self._shard(shard).keys.present), machine, name)
+
+    def _check_finished(self, batch: TransactionId, shard_count: int, name: str) -> None:
+        """Check that no lock still needs a decision that is being deleted."""
+        for shard in () if self._forgotten or self.rolled_back else range(shard_count):
+            lock, voted = self._shard(shard).keys.locks.get(batch), self._batch_locks.get((batch, shard))
+            if lock and voted and lock.token == voted[0] and (batch, shard) not in self._finished_locks:
+                self._report(MATCHES_MODEL, f"{name} deletes the decision of batch {batch}, which {lock} still needs")
 
     @staticmethod
     def _run_candidate(

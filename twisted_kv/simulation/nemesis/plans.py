@@ -62,10 +62,11 @@ class ShapeHints(msgspec.Struct, frozen=True):
         users: whether clients are users with permissions, which administrators change.
         coordination: probability that some clients use watches, leases and locks.
         cross_shard: whether some clients use transactions over several shards, and one takes backups.
+        archived: probability that a run with ``cross_shard`` also has archivers.
         fresh_keys: whether some clients check the fast paths across groups. No acknowledged write may be lost.
         unaware_join: probability that the last group joins while it is cut off from the controllers.
-        bystanders: whether a client checks that a group that is down delays no other calls. All limits have their
-            defaults.
+        bystanders: whether a client checks that a group that is down delays no other calls.
+        default_limits: whether all limits have their defaults, as they do in a plan without faults.
         replacements: whether an operator replaces servers by new ones.
         recoveries: whether groups and controllers lose a majority of their servers permanently, and an operator
             recovers them.
@@ -106,9 +107,11 @@ class ShapeHints(msgspec.Struct, frozen=True):
     is_short: bool = False
     self_changing: float = 0.2
     cross_shard: bool = False
+    archived: float = 0.7
     fresh_keys: bool = False
     unaware_join: float = 0.0
     bystanders: bool = False
+    default_limits: bool = False
     seconds: tuple[float, ...] = (4.0, 8.0, 12.0)
 
 
@@ -455,6 +458,28 @@ PLANS: Final[Mapping[str, Plan]] = {
                 self_changing=0.0,
                 cross_shard=True,
                 bystanders=True,
+                default_limits=True,
+            ),
+            consensus=MIXED,
+        ),
+        Plan(
+            "archives",
+            {"crash_leader": 2.0, "crash": 1.0, "pause_leader": 1.0},
+            (1.5, 3.0),
+            (0.1, 0.5),
+            churn_seconds=(0.5, 1.5),
+            shape=ShapeHints(
+                controllers=(1,),
+                groups=(2, 3),
+                members=(1, 1, 3),
+                seconds=(5.0,),
+                log_bytes_max=(30_000, 1 << 20),
+                shard_moves=0.9,
+                coordination=0.0,
+                self_changing=0.0,
+                cross_shard=True,
+                archived=1.0,
+                default_limits=True,
             ),
             consensus=MIXED,
         ),

@@ -89,7 +89,6 @@ OUTAGE_CHURN_SECONDS: Final = (0.3, 3.0)
 
 Such a run is several times longer than the others, but should have about as many configurations.
 """
-ARCHIVED_SHARE: Final = 0.7
 HOLDERS_MAX: Final = (1, 1, 2)
 
 _CHECKERS: Final[dict[type, str]] = {
@@ -264,7 +263,7 @@ class RunClients:
         model, path = self._cluster.checker.migrations.model, self._cluster.path
         context = self._context("archiver")
         archive = ArchiveClient(context, controllers, path, model, lambda: backups.take(), self._world.reach)
-        is_archived = chance(self._world.random_for("archiving"), ARCHIVED_SHARE)
+        is_archived = chance(self._world.random_for("archiving"), self._plan.shape.archived)
 
         def on_backup(written: Archive) -> None:
             self._world.reach("backup during transactions")

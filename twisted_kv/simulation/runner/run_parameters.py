@@ -128,7 +128,7 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         reads=hints.reads,
         one_process=hints.one_process,
         rivals={first_gid: groups[first_gid]} if hints.rivals else {},
-        knobs=DEFAULT_KNOBS if plan.has_no_faults or hints.bystanders else _draw_usable_knobs(random, hints),
+        knobs=DEFAULT_KNOBS if plan.has_no_faults or hints.default_limits else _draw_usable_knobs(random, hints),
         # With a single process, a majority cannot recover while the others stay down. Replacing a server needs a
         # majority too.
         ending=one_of(random, ENDINGS[:2] if hints.one_process or hints.replacements or hints.recoveries else ENDINGS),

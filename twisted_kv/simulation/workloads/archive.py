@@ -11,14 +11,17 @@ from datetime import UTC, datetime
 from itertools import groupby, islice
 from operator import attrgetter
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.transactions import Get, Put
 from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.errors import KVError
+from twisted_kv.interfaces import INetwork
 from twisted_kv.operations.admin.backup_directory import Archive, open_archive
 from twisted_kv.operations.admin.backup_targets import Target
 from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
@@ -29,14 +32,18 @@ from twisted_kv.simulation.checkers.reference_model import ReferenceModel
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.cross_shard import ACCOUNTS, PREFIX
 from twisted_kv.simulation.world.world import between, chance, one_of
+from twisted_kv.state_machine.journal_commands import JOURNAL_REQUESTS
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.transport.protocol import ADM_JOURNAL
 
 CHAIN: Final = f"{PREFIX}chain/"
 CHAIN_PAUSE_SECONDS: Final = (0.0, 0.03)
 SETTINGS: Final = ArchiverSettings(0.15, 0.4, 1.0, 2000, 20_000)
+DELAY_SECONDS: Final = (0.05, 0.15)
 EVENT_SECONDS: Final = (0.3, 2.0)
 LAST_SECONDS: Final = 1.0
 """How long the archiver runs after the last backup, to store the changes up to it."""
+MANY_STAMPS: Final = 20
 EPOCH: Final = 1_800_000_000
 CLOCK_STEPS: Final = (-7200.0, -5.0, 5.0, 86400.0)
 
@@ -55,7 +62,12 @@ class ChainClient(ClerkOwner):
             if self._count and chance(self._random, 0.3) and await self._read(f"{CHAIN}{self._count - 1}."):
                 self._clerks.reverse()
             key, clerk = f"{CHAIN}{self._count}.", self._clerks[0]
-            if chance(self._random, 0.3):
+            if self._count and chance(self._random, 0.3):
+                # Only the transaction itself, and not this Clerk, has seen the previous key.
+                steps = [Put(key, "1"), Get(f"{CHAIN}{self._count - 1}.")]
+                await self._clerks[1].transact((), steps, timeout=self._timeout)  # type: ignore[arg-type]
+                self._clerks.reverse()
+            elif chance(self._random, 0.3):
                 await clerk.transact((), [Put(key, "1"), Put(f"{key}copy", "1")], timeout=self._timeout)
             else:
                 await clerk.put(key, "1", timeout=self._timeout)
@@ -70,6 +82,24 @@ class ChainClient(ClerkOwner):
             case "scan":
                 return key in [found async for found, _ in clerk.items(key, timeout=self._timeout)]
         return (await clerk.transact((), [Get(key)], timeout=self._timeout)).results[0] is not None
+
+
+class _UnevenNetwork:
+    """Delays the requests that raise stamps, so that the groups' stamps differ for a good part of each round."""
+
+    def __init__(self, network: INetwork, clock: IReactorTime, random: Random) -> None:
+        self._network = network
+        self._clock = clock
+        self._random = random
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._network, name)
+
+    def call(self, endpoint: str, verb: str, body: bytes, *arguments: Any) -> Deferred[bytes]:
+        if verb != ADM_JOURNAL or JOURNAL_REQUESTS.decode(body).advance is None or chance(self._random, 0.5):
+            return self._network.call(endpoint, verb, body, *arguments)
+        seconds = between(self._random, *DELAY_SECONDS)
+        return deferLater(self._clock, seconds, self._network.call, endpoint, verb, body, *arguments)
 
 
 class ArchiveClient(ClerkOwner):
@@ -91,7 +121,7 @@ class ArchiveClient(ClerkOwner):
         reach: Callable[[str], None],
     ) -> None:
         super().__init__(context)
-        self._network = self._make_clerk().router.network
+        self._network: Any = _UnevenNetwork(self._make_clerk().router.network, self._clock, self._random)
         self._controllers = controllers
         self._model = model
         self._take_backup = take_backup
@@ -165,6 +195,8 @@ class ArchiveClient(ClerkOwner):
         yield from [f"the segment before {name.file} is missing" for stamp, name in sequence if name.after > stamp]
         changes = [change for segment in read_sequence(line, sequence) for change in segment.changes]
         by_stamp = {stamp: [*same] for stamp, same in groupby(changes, attrgetter("stamp"))}
+        if len(by_stamp) >= MANY_STAMPS:
+            self.reach("archive with many states")
         values: dict[str, Value | None] = {}
         is_whole = False
         for stamp, same in (by_stamp | {names[-1].last + 1: []}).items():

@@ -135,7 +135,7 @@ class BuyerClient(CrossShardClient):
     _count = 0
 
     async def _transact(self) -> None:
-        buy = one_of(self._random, (self._append, self._pay, self._pay_or_refund))
+        buy = one_of(self._random, (self._append, self._pay, self._pay_or_refund, *[self._pay_or_check] * 2))
         await wait_for_all([ensureDeferred(buy(Put(f"{PREFIX}order{number}", ""))) for number in range(BUYERS)])
         await deferLater(self._clock, between(self._random, *BURST_PAUSE_SECONDS))
 
@@ -158,6 +158,16 @@ class BuyerClient(CrossShardClient):
         when = [Is(order.key, exists=chance(self._random, 0.5))]
         with suppress(KVError):
             await self._clerk.transact(when, [order, *pay], refund, timeout=self._timeout)
+
+    async def _pay_or_check(self, order: Put) -> None:
+        """Mix in transactions that can be decided without an account's vote, or that only have a condition there."""
+        if chance(self._random, 0.4):
+            await self._pay_or_refund(order)
+            return
+        when = [Is(key, exists=chance(self._random, 0.5)) for key in (order.key, *ACCOUNTS[:2])]
+        pay = [Increment(ACCOUNTS[0], -1), Increment(ACCOUNTS[1], 1)] if chance(self._random, 0.7) else []
+        with suppress(KVError):
+            await self._clerk.transact(when, [order, *pay], timeout=self._timeout)
 
 
 async def _transfer(source: str, target: str, amount: int, tx: Tx) -> None:

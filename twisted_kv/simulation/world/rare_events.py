@@ -148,10 +148,15 @@ TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
     "vote assumed rightly": "A transaction was decided with a vote that had assumed an earlier one's writes.",
     "vote assumed wrongly": "A transaction needed another batch, although its votes had assumed earlier writes.",
     "lock moved with its shard": "A shard arrived at its new group with a lock.",
-    "archive compared with a later backup": "Archived changes led from one full backup to another.",
     "backup during transactions": "A backup was completed while clients made transactions over several groups.",
 }
 """Events that are common in the "transactions" plan. They are counted, and a test demands them."""
+
+ARCHIVE_EVENTS: Final[Mapping[str, str]] = {
+    "archive compared with a later backup": "Archived changes led from one full backup to another.",
+    "archive with many states": "A line of the archive had changes with at least 20 different stamps.",
+}
+"""Events that are common in the "archives" plan."""
 
 OUTAGE_EVENTS: Final[Mapping[str, str]] = {
     "call beside a group that is down": "A call that needed only healthy groups and keys was checked for its time.",
@@ -180,7 +185,15 @@ DESTINATION_EVENTS: Final[Mapping[str, str]] = {
 """Events that are counted in the "destinations" plan."""
 
 COUNTED_EVENTS: Final = frozenset(
-    {*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *OUTAGE_EVENTS, *MEMORY_EVENTS, *DESTINATION_EVENTS}
+    {
+        *RARE_EVENTS,
+        *MISTAKE_EVENTS,
+        *TRANSACTION_EVENTS,
+        *ARCHIVE_EVENTS,
+        *OUTAGE_EVENTS,
+        *MEMORY_EVENTS,
+        *DESTINATION_EVENTS,
+    }
 )
 
 LIKELY_PLANS: Final[Mapping[str, str]] = {
