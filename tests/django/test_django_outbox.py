@@ -111,13 +111,14 @@ def test_only_committed_tasks_are_enqueued_and_in_order(echo, queue, relay) -> N
             echo.get_result(id)
 
 
-def test_a_task_keeps_its_queue_backend_and_due_time(app: str, echo, relay) -> None:
+def test_a_task_keeps_its_queue_backend_priority_and_due_time(app: str, echo, relay, monkeypatch) -> None:
+    monkeypatch.setattr(OutboxBackend, "supports_priority", True)
     with without_relay():
-        echo.using(queue_name="mail", run_after=timezone.now() + timedelta(hours=1)).enqueue("later")
+        echo.using(queue_name="mail", priority=9, run_after=timezone.now() + timedelta(hours=1)).enqueue("later")
         echo.using(backend="other").enqueue("other")
     assert relay.sweep() == {} and queued(get_clerk().queue(f"{app}/other/default")) == []
     [job] = get_clerk().queue(f"{app}/mail").jobs()
-    assert 3000 < job.delay < 3700
+    assert 3000 < job.delay < 3700 and job.priority == 9
     task_backends["other"].relay_waiting()
     assert queued(get_clerk().queue(f"{app}/other/default")) == ["other"]
 

@@ -278,7 +278,7 @@ class KeyCalls(ABC):
     ) -> KeyIterator[str]:
         """Iterate over keys in order, without their values.
 
-        The arguments work as for ``items``.
+        ``prefix``, ``start``, ``end``, ``after``, ``reverse`` and ``limit`` work as for ``items``.
         """
         scan = KeyScan("keys", prefix, start, end, reverse, limit, self._router.settings, after)
         return KeyIterator(self._router.read_page, scan, timeout)

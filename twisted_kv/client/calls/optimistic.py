@@ -309,8 +309,9 @@ class Tx(TransactionWrites):
     ) -> KeyIterator[tuple[str, Any]]:
         """Iterate over keys and values in key order: ``async for key, value in tx.items("booking/{ann}/")``.
 
-        The prefix must contain a complete tag. The other arguments work as for ``Clerk.items``. The transaction is
-        retried if another client adds, changes or deletes a key in the part of the range that was read.
+        The prefix must contain a complete tag. ``start``, ``end``, ``after``, ``reverse`` and ``limit`` work as for
+        ``Clerk.items``. The transaction is retried if another client adds, changes or deletes a key in the part of the
+        range that was read.
         """
         scan = KeyScan("items", prefix, start, end, reverse, limit, self._attempts.settings, after)
         return KeyIterator(self._read_page, scan, None)

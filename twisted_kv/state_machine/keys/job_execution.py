@@ -48,8 +48,8 @@ def take_job(keys: KeyTable, prefix: str, change: TakeJob, level: int) -> Work[E
 
     yield from keys.order.sort()
     returned = [*filter(is_free, islice(_abandoned(keys, prefix), RETURNED_MAX))]
-    for name in returned:
-        _, waiting, running, _ = job_keys(prefix, name)
+    for each in returned:
+        _, waiting, running, _ = job_keys(prefix, each)
         changed[running], changed[waiting] = None, next_record(None, keys.get(running) or "", revision)
         yield 4 * STEP_WORK
     name = yield from _first_waiting(keys, prefix, level, is_free)
