@@ -25,9 +25,6 @@ from twisted_kv.django import get_clerk
 from twisted_kv.django.testing import TestRunner
 
 EXCEPTIONS = {
-    "TaskTestCase.test_chained_using": "it sets a priority",
-    "TaskTestCase.test_invalid_priority": "it sets a priority",
-    "TaskTestCase.test_using_priority": "it sets a priority",
     "DummyBackendTestCase.test_refresh_result": "it changes a result in the dummy backend's memory",
     "DummyBackendTestCase.test_refresh_result_async": "it changes a result in the dummy backend's memory",
     "ImmediateBackendTestCase.test_cannot_get_result": "our backend supports results",

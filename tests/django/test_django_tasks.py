@@ -278,9 +278,15 @@ def test_a_deferred_task_waits(tasks, queue) -> None:
     assert tasks.echo.get_result(later.id).task.run_after == later.task.run_after
 
 
-def test_priorities_are_rejected(tasks) -> None:
-    with pytest.raises(InvalidTask, match="priority"):
-        tasks.echo.using(priority=1)
+def test_tasks_run_in_the_order_of_their_priorities(enqueue, tasks) -> None:
+    order = []
+    results = [
+        enqueue(lambda context: order.append(context.task_result.task.priority), priority=n) for n in (0, -100, 7.0)
+    ]
+    with default_task_backend.new_message(tasks.call_hook.using(priority=100), results[0].args, {}) as record:
+        get_clerk().transact(then=default_task_backend.steps_to_store(record))  # as schedules and the outbox do
+    work()
+    assert order == [100, 7, 0, -100] and tasks.call_hook.get_result(results[1].id).task.priority == -100
 
 
 @pytest.mark.parametrize("result_id", ["0" * 32, "", "x" * 5000, 7])

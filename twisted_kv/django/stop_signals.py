@@ -24,6 +24,11 @@ def handling_stop_signals(handle: Callable[[int], object]) -> Iterator[None]:
         _restore_handlers()
 
 
+def are_stop_signals_handled() -> bool:
+    """Return whether a ``handling_stop_signals`` block is active in this process."""
+    return bool(_replaced)
+
+
 def _restore_handlers() -> None:
     while _replaced:
         signal.signal(*_replaced.popitem())

@@ -5,7 +5,6 @@ it reports to the worker through a function, and never touches the job or the re
 """
 
 import json
-import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -22,6 +21,7 @@ from django.utils.json import normalize_json
 
 from twisted_kv.client.coordination.stored_jobs import JobError, describe_error
 from twisted_kv.django.connection import log
+from twisted_kv.django.stop_signals import are_stop_signals_handled
 from twisted_kv.django.task_records import TaskRecord, class_path
 
 
@@ -97,8 +97,7 @@ def _send(django_signal: Any, alias: str, record: TaskRecord) -> Any:
 
 def _is_ctrl_c(error: BaseException) -> bool:
     is_main = threading.current_thread() is threading.main_thread()
-    is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    return isinstance(error, KeyboardInterrupt) and is_main and is_default
+    return isinstance(error, KeyboardInterrupt) and is_main and not are_stop_signals_handled()
 
 
 @contextmanager

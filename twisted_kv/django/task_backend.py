@@ -40,13 +40,14 @@ RESULT_ID: Final = re.compile("[0-9a-f]{32}")
 class TaskBackend(BaseTaskBackend):
     """A backend for ``django.tasks`` that keeps tasks in the store's queues. ``manage.py kvworker`` runs them.
 
-    It supports deferred tasks, async tasks and results, but not priorities, because a queue is first in, first out.
+    It supports deferred tasks, async tasks, priorities and results.
     """
 
     task_class = TaskWithOptions
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
+    supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
