@@ -99,7 +99,9 @@ class _UnevenNetwork:
         if verb != ADM_JOURNAL or JOURNAL_REQUESTS.decode(body).advance is None or chance(self._random, 0.5):
             return self._network.call(endpoint, verb, body, *arguments)
         seconds = between(self._random, *DELAY_SECONDS)
-        return deferLater(self._clock, seconds, self._network.call, endpoint, verb, body, *arguments)
+        return deferLater(self._clock, seconds).addCallback(
+            lambda _: self._network.call(endpoint, verb, body, *arguments)
+        )
 
 
 class ArchiveClient(ClerkOwner):
