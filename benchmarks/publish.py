@@ -24,7 +24,7 @@ from benchmarks.shared import published_text
 from benchmarks.shared.child_processes import ROOT, Failed
 from benchmarks.shared.command_line import Interrupted
 from benchmarks.shared.machine import describe_machine
-from benchmarks.shared.published_text import NO_TLS, PLAIN, SECURED, Turn
+from benchmarks.shared.published_text import PLAIN, SECURED, Turn
 
 PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
 PAGES: Final = ("README.md", "docs/internals/benchmarks.md")
@@ -47,7 +47,7 @@ class Program:
     command: str
     tiny: str
     tables: int = 1
-    security: str = NO_TLS
+    security: str = ""
 
 
 COMPARISON: Final = "throughput --rounds 3 --seconds 1.5 --warmup 0.5 --keys 10000"
@@ -57,7 +57,7 @@ FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 3 --times 3"
 WITH_USERS: Final = "the clients use authentication"
 PROGRAMS: Final = (
     Program("throughput", f"{COMPARISON} --clients 1,64 --peers {','.join(SECURED | PLAIN)}", f"{SHORT} --keys 100"),
-    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, security=""),
+    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS),
     Program("data-calls", f"{COMPARISON} --data-calls --peers ours,etcd", SHORT),
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
     Program(
@@ -73,7 +73,6 @@ PROGRAMS: Final = (
         "fleet",
         "fleet --rounds 3 --scenarios kill,freeze,restart,burst",
         "--rounds 1 --scenarios kill --running 2 --seconds 1",
-        security="",
     ),
     Program(
         "groups",

@@ -39,6 +39,16 @@ LEVELS = {
 LOGGERS = re.compile(r"(^|\.)(_?log|_events|\w*logger|Logger\(.*\))$")
 ELSEWHERE = ("simulation", "cli", "adapters", "dramatiq", "django")
 """Packages that are not part of a server."""
+GUIDES = {
+    "Clerk": ("Clients", "clients.md#calls"),
+    "TypedClerk": ("Store records as JSON", "keys.md#store-records-as-json"),
+    "Tx": ("Transactions", "keys.md#read-modify-write"),
+    **dict.fromkeys(("KeyWatch", "LiveDict"), ("Watches", "watches.md")),
+    **dict.fromkeys(("Lease", "Lock", "Once"), ("Locks", "locks.md")),
+    **dict.fromkeys(("JobQueue", "Job"), ("Queues", "queues.md")),
+    **dict.fromkeys(("Topic", "TopicReader", "Consumer", "ConsumedEvent"), ("Topics", "topics.md")),
+}
+"""Class → title and address of the page that explains its calls. The summary has only their signatures."""
 
 
 def markdown(text: str) -> str:
@@ -133,24 +143,27 @@ def summary_of(member: Any) -> str:
 
 
 def api() -> str:
-    """List what the directives of the page name, except the errors and the copies for asyncio and threads."""
+    """List what the Sphinx directives name, except the errors and the copies for asyncio and threads."""
     directives = re.findall(
         r"^\.\. auto(?:class|function):: (?!twisted_kv\.(?:asyncio|blocking))([\w.]+)(\(\))?\n(   :members:.*)?",
-        (REFERENCE / "api.md").read_text(),
+        (REFERENCE / "autodoc.inc").read_text(),
         re.MULTILINE,
     )
     lines = []
     for path, is_result, members in directives:
         named, name = pkgutil.resolve_name(path), path.removeprefix("twisted_kv.")
         fields = getattr(named, "__match_args__", ())
+        guide = GUIDES.get(name)
         if not is_result:
             name = call_of(name, named)
         elif fields:
             name += f"({', '.join(field for field in fields if field[0] != '_')})"
-        lines.append(f"- **`{name}`**: {summary_of(named)}\n")
+        summary = f"See [{guide[0]}](../programming/{guide[1]})." if guide else summary_of(named)
+        lines.append(f"- **`{name}`**: {summary}\n")
         for member in members.replace(",", "").split()[1:] or (vars(named) if members else ()):
             if member[0] != "_" and (summary := summary_of(getattr(named, member))):
-                lines.append(f"  - `{call_of(member, getattr(named, member))}`: {summary}\n")
+                description = "" if guide else f": {summary}"
+                lines.append(f"  - `{call_of(member, getattr(named, member))}`{description}\n")
     return "".join(lines)
 
 

@@ -15,7 +15,6 @@ from benchmarks.shared.sample_statistics import Cell, Sample, summarize_cells
 SECURED: Final = {"hosts": "twisted-kv", "hosts-grpc": "with etcd's client", "secured-etcd": "etcd"}
 PLAIN: Final = {"ours": "twisted-kv", "paxos": "with Paxos", "etcd": "etcd"}
 """System of ``throughput`` → heading of its column."""
-NO_TLS: Final = "no connection uses TLS"
 ROWS: Final = rows_of([1, 64])
 SECTION: Final = re.compile(r"(<!-- measured: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
@@ -30,7 +29,7 @@ class Turn:
         words: its name and its options.
         directory: has its results.
         table_count: how many of its tables are published.
-        security: says which connections use TLS; "": the program says so itself.
+        security: says which connections use TLS; "": none does, or the program says so itself.
     """
 
     name: str
@@ -72,7 +71,7 @@ def sections(turns: Sequence[Turn], description: Sequence[str]) -> dict[str, str
         "machine": "".join(f"- {line}\n" for line in machine),
         "throughput": f"{_command(throughput)}With TLS and authentication:\n\n{secured}\n"
         f"Without TLS or authentication:\n\n{plain}",
-        "data-calls": f"{_command(data_calls)}{_sentence(NO_TLS)}\n{calls}",
+        "data-calls": f"{_command(data_calls)}{calls}",
         "fleet": f"{_command(fleet)}{_about(fleet)}{_fleet_failures(fleet)}",
         "figures": _readme(description, versions["etcd"], secured, runs["failover"], runs["silence"])
         + _scaling(runs["groups"])

@@ -10,7 +10,7 @@ from tests.costs import run
 from tests.costs.calls import ROWS, SHORT_ROWS
 from twisted_kv.client.clerk import Clerk
 
-API = Path(__file__).parents[2] / "docs" / "reference" / "api.md"
+API = Path(__file__).parents[2] / "docs" / "reference" / "autodoc.inc"
 ADVICE = "if this is intended, run `python -m tests.costs.run --update`"
 LONG_ROWS = [row for row in ROWS if row not in SHORT_ROWS]
 

@@ -1,4 +1,4 @@
-"""docs/reference/api.md has every public name and every method of the Clerks, and each has a docstring."""
+"""docs/reference/autodoc.inc has every public name and every method of the Clerks, and each has a docstring."""
 
 import importlib
 import inspect
@@ -14,7 +14,7 @@ import twisted_kv.asyncio
 import twisted_kv.blocking
 import twisted_kv.testing
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "reference" / "api.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "reference" / "autodoc.inc").read_text()
 DOCUMENTED = dict(
     re.findall(r"^\.\. auto(?:class|exception):: ([\w.]+)(?:\(\))?\n(?:   :members: ?(.*)\n)?", PAGE, re.MULTILINE)
 )

@@ -11,7 +11,7 @@ from tests.growth.growth_meter import Cost, Meter
 from tests.growth.growth_table import KNOWN_FAULTS, TABLE, KnownFault, Row
 
 PACKAGE = Path(twisted_kv.__file__).parent
-API = Path(__file__).parents[2] / "docs" / "reference" / "api.md"
+API = Path(__file__).parents[2] / "docs" / "reference" / "autodoc.inc"
 TASKS = (
     *("checkpoint", "restart", "snapshot", "expiry", "comparison", "move", "backup", "restore"),
     *("status", "metrics", "trimming", "sweeper", "eviction"),

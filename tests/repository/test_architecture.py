@@ -300,7 +300,8 @@ def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
 
 
 def test_the_code_and_the_tests_of_the_courses_exist() -> None:
-    rows = re.findall(r"^\| .+ \| (`.+`) \| (`.+`) \|$", MAP.partition("## Course assignments")[2], re.MULTILINE)
+    table = (ROOT / "tests" / "README.md").read_text().partition("## Course assignments")[2]
+    rows = re.findall(r"^\| .+ \| (`.+`) \| (`.+`) \|$", table, re.MULTILINE)
     assert len(rows) == 7
     for row in rows:
         for folder, cell in zip((PACKAGE, ROOT / "tests"), row, strict=True):

@@ -3,6 +3,8 @@
 from pathlib import Path
 
 PAGE_FILES = {file.stem: file for file in (Path(__file__).resolve().parents[2] / "docs").glob("*/*.md")}
+AUTODOC = PAGE_FILES["api"].with_name("autodoc.inc").read_text()
+"""The Sphinx directives of the API page, which list all public names."""
 
 
 def page_text(name: str) -> str:

@@ -24,7 +24,7 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.testing import Misused, SimulatedCluster, Stuck, TransactionHistory
 
 PAGE = Path(__file__).parents[2] / "docs" / "programming" / "testing.md"
-REFERENCE = (Path(__file__).parents[2] / "docs" / "reference" / "api.md").read_text()
+REFERENCE = (Path(__file__).parents[2] / "docs" / "reference" / "autodoc.inc").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +79,7 @@ def test_the_fixture_in_the_document_starts_a_store(tmp_path: Path) -> None:
 
 
 def test_every_public_name_is_in_the_reference() -> None:
-    """docs/reference/api.md lists all members that have a docstring."""
+    """docs/reference/autodoc.inc lists all members that have a docstring."""
     for kind, brackets in ((testing.SimulatedCluster, ""), (testing.RecordedHistory, "()")):
         assert f".. autoclass:: twisted_kv.testing.{kind.__name__}{brackets}\n   :members:\n" in REFERENCE
         for name, member in vars(kind).items():

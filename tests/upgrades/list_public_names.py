@@ -56,7 +56,7 @@ def interface() -> dict[str, Any]:
 
 
 def documented(page: str) -> Iterator[str]:
-    """Yield the paths of the objects and members in the text of ``docs/reference/api.md``.
+    """Yield the paths of the objects and members in the text of ``docs/reference/autodoc.inc``.
 
     Users do not call a class that is written with ``()``, so its parameters count only if they are its fields.
     """

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import pytest
 import pytest_twisted
 
-from tests.support.manual_pages import page_text
+from tests.support.manual_pages import AUTODOC
 from tests.upgrades.list_public_names import KEYWORD, imports, interface, printed_fields, script_functions
 from tests.upgrades.list_server_answers import commands, login_names, remote_names, series, tls_node
 from tests.upgrades.released_servers import Server, served
@@ -65,7 +65,7 @@ def test_commands_accept_the_released_arguments(today: dict[str, Any]) -> None:
 def test_imports_and_remote_names_take_the_same_arguments() -> None:
     before, today = RELEASED["imports"] | RELEASED["scripts"], imports(RELEASED["imports"]) | script_functions()
     assert lacking([*before], [*today]) == [], "these do not exist any more"
-    returned = re.findall(r"^\.\. autoclass:: [\w.]+(\.\w+)\(\)$", page_text("api"), re.MULTILINE)
+    returned = re.findall(r"^\.\. autoclass:: [\w.]+(\.\w+)\(\)$", AUTODOC, re.MULTILINE)
     for path, released in before.items():
         if path.replace(":", ".").endswith(tuple(returned)) and not hasattr(resolve_name(path), "__match_args__"):
             continue  # users do not call its constructor

@@ -24,12 +24,13 @@ PAGES = {
     for page in (TREE / "README.md", *sorted(TREE.glob("docs/*/*.md")))
     if page.parent.name != "internals"
 }
+AUTODOC = (TREE / "docs" / "reference" / "autodoc.inc").read_text()
 EXAMPLE = re.compile(r"^```python\n.*?^```\n(?:```text\n.*?^```\n)?", re.DOTALL | re.MULTILINE)
 
 
 async def write_interface(_reactor):
     # A dotted name that the release cannot import is a logger's.
-    paths = [*documented(PAGES["api.md"]), *[path for page in PAGES.values() for path in shown(page)]]
+    paths = [*documented(AUTODOC), *[path for page in (AUTODOC, *PAGES.values()) for path in shown(page)]]
     listed = {"imports": imports(sorted(paths)), "scripts": script_functions(), "printed": printed_fields()}
     verbs = [value for module in (protocol, chunks) for name, value in vars(module).items() if name.isupper()]
     verbs = [verb for verb in verbs if isinstance(verb, str) and verb.isidentifier()]

@@ -1,4 +1,4 @@
-"""A leader's view of the memory that each quota uses in the whole cluster (docs/internals/quotas.md).
+"""A leader's view of the memory that each quota uses in the whole cluster (replica/tasks/quota_watch).
 
 The *ledger* keeps the newest report on each shard, whichever group made it or passed it on. Reports can be merged in
 any order and any number of times, so a shard is counted exactly once while it moves, and still while its group is down.

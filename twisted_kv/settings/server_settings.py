@@ -496,14 +496,14 @@ _OPTIONS: Final = (
     Option(
         "history-seconds",
         number(0),
-        f"Seconds of history to keep for watches and historical reads (default {HISTORY_SECONDS_DEFAULT}).",
+        f"Seconds of history to keep for watches and etcd's older revisions (default {HISTORY_SECONDS_DEFAULT}).",
         _WITH_GROUP,
         HISTORY_SECONDS_DEFAULT,
     ),
     Option(
         "history-bytes",
         number(0),
-        "Maximum bytes of history for watches and historical reads "
+        "Maximum bytes of history for watches and etcd's older revisions "
         f"(default {HISTORY_BYTES_DEFAULT // MIB} MiB, or 1/16 of the memory limit if less). "
         "Excludes up to 8 MiB of recent changes.",
         _WITH_GROUP,

@@ -1,4 +1,4 @@
-"""Memory quotas and their logged commands (docs/internals/quotas.md). The quotas are part of the user table."""
+"""Memory quotas and their logged commands (replica/tasks/quota_watch). The quotas are part of the user table."""
 
 from typing import Annotated, Final
 

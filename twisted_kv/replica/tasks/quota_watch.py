@@ -1,7 +1,24 @@
-"""Compares the usage of each quota with its limit, and logs which quotas are exhausted (docs/internals/quotas.md).
+"""Compares the usage of each quota with its limit, and logs which quotas are exhausted.
 
 Every member counts its own shards, so that a new leader is ready immediately. Only the leader exchanges reports with
 other groups, decides and evicts. Without quotas, nothing runs.
+
+A quota applies to the whole cluster, but each group knows only its own shards. Each leader therefore exchanges reports
+on all shards with the first other group that responds, without the controllers. It does so twice a second, and whenever
+the usage has grown by a *step*: the limit divided by 64 times the number of groups. The reports are logged every two
+seconds, so they survive restarts, and an unreachable group keeps its last usage.
+
+Once a quota is logged as exhausted, members apply the rules of a full group to its keys. Transactions are checked when
+they prepare. The reserve for locks is two steps per group, and at least 1 MiB.
+
+However the keys are distributed, the usage exceeds the limit by at most 1/32, plus the writes that are accepted during
+two exchanges or while a shard is held. Exchanges are at least 20 ms apart, or 2 ms per group. One exchange carries
+10,000 sizes, so the bound rises in proportion once the busy shards times the quotas exceed that. Groups that cannot
+reach each other can each use the remaining room.
+
+For a cache, each leader frees its proportional share of the excess (cache_eviction). Only the leader sees reads, so a
+new leader ranks all existing keys equally. When disk space is short and a cache evicts quickly, large writes wait until
+compaction has reclaimed the space of the evicted keys.
 """
 
 import zlib

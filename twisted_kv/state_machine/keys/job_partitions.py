@@ -1,7 +1,8 @@
-"""The keys of a partitioned queue (docs/internals/queue-partitions.md).
+"""The keys of a partitioned queue.
 
 To the state machine, each partition is an ordinary queue (state_machine/keys/jobs). Partition 0 has the queue's own
-name. These keys are added:
+name. Partition K is the queue ``NAME/#partition#K.S``, where S is chosen so that the partitions get evenly spaced
+shards. These keys are added:
 
 ===========  ===========================================================================================
  partitions   in every partition: the *layout*, which lists each partition count that the queue has had
@@ -10,6 +11,16 @@ name. These keys are added:
  idle/…       in the first partition that is not down: the idle lock, which replaces ``turn/…``
  turn.older   in partition 0: exists for a minute after a worker that does not support partitions has asked for a job
 ===========  ===========================================================================================
+
+One transaction changes all copies of the layout. If they differ after a partial restore, the highest count wins.
+
+A job with an ID goes to the partition to which its ID hashes. Other jobs go to the partitions in turn, skipping groups
+that are down. Raising the count moves no job, so a producer also looks for a duplicate under each earlier count, until
+that count has no IDs left. The word ``no-former-ids`` in the layout then records this, so that a new producer does not
+depend on a group that is down. If ``transact`` has writes in ``otherwise``, the layout is checked just before the
+transaction, so an ID can be added twice if the count is raised in between.
+
+``partition_search`` and ``idle_workers`` in client/coordination describe how workers find jobs and wait for them.
 
 >>> name = partition_name("mail", 3)
 >>> name, split_partition_name(name), split_partition_name("mail/#partition#3.0")
