@@ -25,7 +25,7 @@ COMPILED = {
     "twisted_kv/client/routing": "controller_list failed_attempts leader_client leader_monitor",
     "twisted_kv/common": "codec",
     "twisted_kv/common/scheduling": "callers deadlines fair_order twisted_internals",
-    "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
+    "twisted_kv/consensus": "core leadership progress quorum read_index roles state trailing",
     "twisted_kv/consensus/paxos": (
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"
     ),
@@ -35,7 +35,7 @@ COMPILED = {
     "twisted_kv/listeners/redis/execution": "batches command_queue commits key_reader shard_reads view",
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_base group_handlers group_writes write_checks",
-    "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
+    "twisted_kv/replica/log": "fair_queue late_answers log_writer peer_messages pending proposals ready_loop",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
     "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",

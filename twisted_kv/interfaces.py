@@ -112,6 +112,12 @@ class IConsensus(Protocol):
     def lone_read_index(self) -> int | None:
         """Return the index for a linearizable read if this leader is the only voter, or None if ``read`` is needed."""
 
+    def awaited_answer(self) -> int:
+        """Return 0 unless a call is waiting for followers while trailing voters could answer it (consensus/trailing).
+
+        The number changes whenever one of these followers answers. If it stays the same for long, pass ``AnswerLate``.
+        """
+
     def ready(self) -> Ready | None:
         """Return what must be saved, sent and applied, or None. Must not be called again before ``advance``."""
 

@@ -145,7 +145,7 @@ def test_a_peer_with_a_slow_disk_does_not_get_everything_again():
 
 def test_decided_slots_leave_the_window_of_a_peer_that_lacks_them():
     """The peer requests them itself; meanwhile it gets proposals for new slots."""
-    node = leading(settings=CoreSettings(window_messages=1))
+    node = leading(settings=CoreSettings(window_messages=1, lets_voters_trail=False))
     put(node, b"a")
     node.ack(3)
     assert select(Accept, put(node, b"b"), to=2) == []

@@ -128,7 +128,7 @@ def test_an_idle_leader_sends_only_heartbeats():
 
 
 def test_a_peer_that_does_not_answer_does_not_delay_the_other():
-    node = leading(CoreSettings(window_messages=3))
+    node = leading(CoreSettings(window_messages=3, lets_voters_trail=False))
     sent = {2: 0, 3: 0}
     for number in range(10):
         node.core.propose(b"%d" % number)

@@ -10,6 +10,7 @@ from twisted_kv.consensus.raft.messages import (
     PreVoteRequest,
     SnapshotOffer,
 )
+from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import (
     Entry,
     HardState,
@@ -55,7 +56,7 @@ def test_a_peer_at_the_boundary_gets_entries():
 
 
 def test_a_lost_append_that_is_compacted_leads_to_an_offer():
-    node = Node()
+    node = Node(settings=CoreSettings(lets_voters_trail=False))
     node.lead()
     node.ack(2, 3)
     node.core.propose(b"a")

@@ -119,6 +119,20 @@ async def add_partitioned_job(clerk: Clerk) -> Any:
     return queue
 
 
+async def add_event(clerk: Any) -> Any:
+    """Return a consumer that has finished one event, and has another one to take."""
+    consumer = clerk.topic("consumed").consumer("consumer")
+    await clerk.topic("consumed").publish(VALUE)
+    await consume_event(consumer)
+    await clerk.topic("consumed").publish(VALUE)
+    return consumer
+
+
+async def consume_event(consumer: Any) -> Any:
+    await enter(await consumer.next())
+    return consumer
+
+
 async def do_job(queue: Any) -> None:
     await enter(await queue.next())
 
@@ -170,6 +184,8 @@ CALLS = [
     Call("partitioned queue: put", lambda queue: queue.put(VALUE), add_partitioned_job),
     Call("partitioned queue: next, finish", do_job, add_partitioned_job),
     Call("queue: counts", lambda clerk: clerk.queue("waiting").counts()),
+    Call("topic: publish", lambda clerk: clerk.topic("topic").publish(VALUE)),
+    Call("topic: next, finish", consume_event, add_event, close),
     Call("lease: grant, put, revoke", put_with_lease),
     Call("lock: acquire, release", lambda clerk: enter(clerk.lock("lock"))),
     Call("semaphore: acquire, release", lambda clerk: enter(clerk.semaphore("semaphore", 3))),

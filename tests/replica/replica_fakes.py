@@ -46,6 +46,9 @@ class ScriptedCore:
             raise NotLeader(3)
         self.reads.append(token)
 
+    def awaited_answer(self):
+        return 0
+
     def lone_read_index(self):
         return self.lone_index
 

@@ -6,7 +6,7 @@ from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import FakeReplica
 from tests.support.handler_context import context_of
-from twisted_kv.consensus.types import NotLeader, Role, SoftState
+from twisted_kv.consensus.types import FollowerReading, NotLeader, Role, SoftState
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers.follower_reads import APPLY_SECONDS, FollowerReads
 from twisted_kv.state_machine.commands import Done
@@ -27,6 +27,8 @@ class Follower(FakeReplica):
         self.calls = []
         self.read_indexes = []
         self.page = None
+        self.events = []
+        self.step = self.events.append
 
     def call(self, endpoint, verb, body, timeout):
         assert (endpoint, verb) == ("two", PEER_INDEX)
@@ -131,7 +133,7 @@ def test_the_leader_confirms_an_index_as_a_read(env):
     (handler,) = env.reads.handlers.values()
     request = INDEX_REQUESTS.encode(IndexRequest(7, "group"))
     assert ANSWERS.decode(handler(request).result) == Done(5)
-    assert len(env.replica.submitted) == 1
+    assert len(env.replica.submitted) == 1 and env.replica.events == [FollowerReading()]
     env.replica.error = NotLeader()
     assert ANSWERS.decode(handler(request).result) == NotLeading(1, 2)
 

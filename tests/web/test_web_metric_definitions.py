@@ -25,6 +25,6 @@ def test_names_follow_the_conventions_of_prometheus(name: str) -> None:
 
 
 def test_labels() -> None:
-    """No label contains a key or a value. The numbers of users, queues and topics are limited (test_web_queue_counts.py)."""
+    """No label contains a key or a value. The numbers of users, queues and topics are limited."""
     assert {label for metric in METRICS.values() for label in metric.labels} == LABELS | VERSIONS | {"user"}
     assert [name for name, metric in METRICS.items() if VERSIONS & {*metric.labels}] == ["twisted_kv_build_info"]

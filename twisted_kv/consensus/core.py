@@ -6,6 +6,7 @@ It also decides which messages may be sent before the save. A response may be se
 
 from typing import Any
 
+from twisted_kv.consensus.leadership import awaited_voters
 from twisted_kv.consensus.roles import LeaderBase
 from twisted_kv.consensus.state import CoreState
 from twisted_kv.consensus.types import (
@@ -99,6 +100,12 @@ class Core[S: CoreState[Any]]:
         is_alone = not state.others and isinstance(state.role, LeaderBase)
         return state.commit if is_alone and self._has_applied_earlier_terms() else None
 
+    def awaited_answer(self) -> int:
+        state, role = self.state, self.state.role
+        if not isinstance(role, LeaderBase) or not role.trailing.nodes:
+            return 0
+        return sum([1 + role.peers[node].saved_up_to + role.peers[node].round for node in awaited_voters(state, role)])
+
     # ── output ─────────────────────────────────────────────────────────────────────────────────────
 
     def ready(self) -> Ready | None:
@@ -147,6 +154,12 @@ class Core[S: CoreState[Any]]:
     def finish_applying(self, index: int) -> None:
         self._is_applying = False
         self.state.applied = max(self.state.applied, index)
+
+    def _send_held_entries(self) -> None:
+        """Send the trailing voters their entries before these are compacted, so that they need no snapshot."""
+        if isinstance(role := self.state.role, LeaderBase) and role.trailing.nodes:
+            role.trailing.release(self.state.last)
+            self._replicate(role)
 
     def campaign_soon(self) -> None:
         """Expire the election timer, so that this node campaigns at the next tick."""

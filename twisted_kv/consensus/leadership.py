@@ -7,10 +7,18 @@ leader without a quorum steps down), §6.4 (heartbeats that confirm reads).
 from typing import Any
 
 from twisted_kv.consensus.progress import PeerProgress
-from twisted_kv.consensus.quorum import committed_index, is_quorum
+from twisted_kv.consensus.quorum import committed_index, is_quorum, majority
 from twisted_kv.consensus.roles import LeaderBase, Transfer
 from twisted_kv.consensus.state import CoreState
-from twisted_kv.consensus.types import NOBODY, NodeID, PeerUnreachable, SaveResumed, TransferLeadership
+from twisted_kv.consensus.types import (
+    NOBODY,
+    AnswerLate,
+    FollowerReading,
+    NodeID,
+    PeerUnreachable,
+    SaveResumed,
+    TransferLeadership,
+)
 
 # ── elections ──────────────────────────────────────────────────────────────────────────────────────
 
@@ -104,8 +112,83 @@ def handle_peer_unreachable(state: CoreState[Any], event: PeerUnreachable) -> No
     if isinstance(role, LeaderBase):
         if event.node in role.peers:
             role.peers[event.node].on_unreachable()
+            if event.node not in role.trailing.nodes:
+                role.trailing.involve_all()
     elif role.leader == event.node:
         state.elapsed = max(state.elapsed, state.settings.election_ticks)
+
+
+# ── trailing voters ─────────────────────────────────────────────────────────────────────────────────
+
+
+def lets_voters_trail(state: CoreState[Any]) -> bool:
+    """Return whether a leader of this group needs only some of the other voters."""
+    return len(state.others) > 1 and state.settings.lets_voters_trail
+
+
+def record_entry(state: CoreState[Any], role: LeaderBase[Any]) -> None:
+    """Record that the pending commands have become the last entry."""
+    if lets_voters_trail(state):
+        role.trailing.on_entry(state.last, role.batch_bytes, state.settings.append_bytes_max)
+        role.trailing.on_call(state.last, 0)
+    role.batch = []
+    role.batch_bytes = 0
+
+
+def start_round(state: CoreState[Any], role: LeaderBase[Any]) -> list[NodeID]:
+    """Start a round for the waiting reads, if there are any. Return the voters that need a heartbeat for a round."""
+    trailing = role.trailing
+    former, trailing.lack_round = trailing.lack_round, frozenset()
+    if not role.reads.start_round(state.commit):
+        return sorted(former) if former and role.reads.is_confirming else []
+    if not state.others:
+        confirm_reads(state, role)
+    elif lets_voters_trail(state):
+        trailing.on_call(0, role.reads.round)
+    return [node for node in state.others if node not in trailing.nodes]
+
+
+def tick_heartbeats(state: CoreState[Any], role: LeaderBase[Any]) -> bool:
+    """Count a leader's tick, and return whether heartbeats are due."""
+    role.beat_ticks = (role.beat_ticks + 1) % state.settings.heartbeat_ticks
+    if lets_voters_trail(state):
+        role.trailing.on_tick(state.last)
+        if not role.beat_ticks:
+            role.trailing.involve_all()
+            role.trailing.lack_round = frozenset()
+    return not role.beat_ticks
+
+
+def choose_trailing(state: CoreState[Any], role: LeaderBase[Any]) -> None:
+    """After an answer, choose the trailing voters if it has decided a race."""
+    if role.transfer is None:
+        role.trailing.on_answer(role.peers, state.others, majority(state.voters) - 1)
+
+
+def awaited_voters(state: CoreState[Any], role: LeaderBase[Any]) -> list[NodeID]:
+    """Return the voters that still have to answer a call that the trailing voters have not been sent."""
+    if not (trailing := role.trailing.nodes):
+        return []
+    last = state.last if state.commit < state.last else 0
+    round = role.reads.round if role.reads.is_confirming else 0
+    peers = role.peers
+    return [
+        node
+        for node in state.others
+        if node not in trailing and (peers[node].saved_up_to < last or peers[node].round < round)
+    ]
+
+
+def handle_answer_late(state: CoreState[Any], event: AnswerLate) -> None:
+    """Send the trailing voters what they lack, and do not rely on the late voters for a while."""
+    if isinstance(role := state.role, LeaderBase) and (late := awaited_voters(state, role)):
+        role.trailing.involve_all(frozenset(late))
+
+
+def handle_follower_reading(state: CoreState[Any], event: FollowerReading) -> None:
+    """Have no trailing voters for a heartbeat interval, because a follower's read waits for the newest entries."""
+    if isinstance(state.role, LeaderBase) and lets_voters_trail(state):
+        state.role.trailing.involve_all(frozenset(state.others), state.settings.heartbeat_ticks + 1)
 
 
 # ── leadership transfer ────────────────────────────────────────────────────────────────────────────
@@ -123,6 +206,7 @@ def start_transfer(state: CoreState[Any], event: TransferLeadership) -> bool:
     if target not in state.others or (role.transfer is not None and role.transfer.to == target):
         return False
     role.transfer = Transfer(target)
+    role.trailing.involve_all()
     return True
 
 

@@ -25,6 +25,11 @@ class ReadQueue:
         self._waiting: list[int] = []
         self._rounds: deque[tuple[int, int, list[int]]] = deque()
 
+    @property
+    def is_confirming(self) -> bool:
+        """Whether a round is waiting for a quorum."""
+        return bool(self._rounds)
+
     def add(self, token: int) -> None:
         """Add a read to the next round."""
         self._waiting.append(token)

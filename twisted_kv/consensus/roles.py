@@ -4,6 +4,7 @@ from typing import ClassVar
 
 from twisted_kv.consensus.progress import PeerProgress
 from twisted_kv.consensus.read_index import ReadQueue
+from twisted_kv.consensus.trailing import TrailingVoters
 from twisted_kv.consensus.types import NOBODY, NodeID, Role
 
 
@@ -51,18 +52,20 @@ class LeaderBase[P: PeerProgress]:
         leader: this node's number.
         peers: the progress of each other voter and each learner, by number.
         reads: the reads to confirm.
+        trailing: the voters that calls do not wait for.
         batch, batch_bytes: the commands for the next entry, and their size.
         beat_ticks: the number of ticks since the last heartbeats.
         transfer: the current leadership transfer, during which commands are rejected.
     """
 
-    __slots__ = ("batch", "batch_bytes", "beat_ticks", "leader", "peers", "reads", "transfer")
+    __slots__ = ("batch", "batch_bytes", "beat_ticks", "leader", "peers", "reads", "trailing", "transfer")
     public_role: ClassVar[Role] = Role.LEADER
 
     def __init__(self, node: NodeID, peers: dict[NodeID, P]) -> None:
         self.leader = node
         self.peers = peers
         self.reads = ReadQueue()
+        self.trailing = TrailingVoters()
         self.batch: list[bytes] = []
         self.batch_bytes = 0
         self.beat_ticks = 0

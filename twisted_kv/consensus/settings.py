@@ -21,6 +21,7 @@ class CoreSettings(msgspec.Struct, frozen=True):
         entry_bytes_max: the maximum size of the commands in one entry. A single larger command gets its own entry.
         committed_bytes_max: the maximum size of the entries to apply in one Ready, so that applying never blocks the
             reactor for long.
+        lets_voters_trail: whether a leader involves only a majority in each call (consensus/trailing).
     """
 
     heartbeat_ticks: int = constants.HEARTBEAT_TICKS
@@ -30,6 +31,7 @@ class CoreSettings(msgspec.Struct, frozen=True):
     append_bytes_max: int = 256 * constants.KIB
     entry_bytes_max: int = constants.ENTRY_BYTES_MAX
     committed_bytes_max: int = constants.APPLY_BYTES_MAX
+    lets_voters_trail: bool = True
 
     def __post_init__(self) -> None:
         assert 0 < self.heartbeat_ticks < self.election_ticks

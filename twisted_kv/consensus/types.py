@@ -293,3 +293,11 @@ class PeerUnreachable(msgspec.Struct, frozen=True):
     """The connection to this peer broke, so messages in flight are lost, and the peer may be down."""
 
     node: NodeID
+
+
+class AnswerLate(msgspec.Struct, frozen=True):
+    """A follower is later than usual, so the leader should ask the trailing voters too (consensus/trailing)."""
+
+
+class FollowerReading(msgspec.Struct, frozen=True):
+    """A follower is answering reads, so the leader should hold no entries back for a while."""

@@ -1,6 +1,6 @@
 """Reads the events of a topic in order (state_machine/keys/topics): in pages to catch up, and then from a watch.
 
-TopicEvent numbers have no gaps, so a missing number shows that an event is gone. The watch is only a shortcut. Whenever it
+Event numbers have no gaps, so a missing number shows that an event is gone. The watch is only a shortcut. Whenever it
 reports anything but the next event, the reader closes it and reads a page.
 """
 

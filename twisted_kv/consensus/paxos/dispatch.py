@@ -31,7 +31,9 @@ from twisted_kv.consensus.paxos.promise import become_follower
 from twisted_kv.consensus.paxos.roles import Candidate, Follower, Leader, Learner, PreCandidate, RoleState
 from twisted_kv.consensus.paxos.state import State
 from twisted_kv.consensus.types import (
+    AnswerLate,
     DiskFull,
+    FollowerReading,
     LearnerSeen,
     PeerUnreachable,
     SaveResumed,
@@ -211,4 +213,6 @@ EVENT_HANDLERS: Final[dict[type, Callable[[State, Any], None]]] = {
     TransferLeadership: proposer.start_transfer,
     LearnerSeen: proposer.add_learner,
     PeerUnreachable: leadership.handle_peer_unreachable,
+    AnswerLate: leadership.handle_answer_late,
+    FollowerReading: leadership.handle_follower_reading,
 }

@@ -89,6 +89,7 @@ class PaxosNode(Core[State]):
         if index > slots.boundary.index:
             entry = slots.get(index)
             assert entry is not None, "applied entries stay until they are compacted"
+            self._send_held_entries()
             slots.compact(Position(index, entry.term))
 
     def _end_batch(self, role: Leader) -> None:

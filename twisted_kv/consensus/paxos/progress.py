@@ -14,16 +14,25 @@ class Progress(PeerProgress):
         accepted_up_to: the slot up to which the peer has accepted all proposals.
         last_saved: the highest slot that the peer has acknowledged as saved.
         resent_up_to: the slot up to which missing proposals have been resent.
+        owed_up_to: the last slot that was proposed while the peer was a trailing voter.
         compacted_up_to: the peer's last compacted slot.
     """
 
-    __slots__ = ("_is_unreachable", "_place", "accepted_up_to", "compacted_up_to", "last_saved", "resent_up_to")
+    __slots__ = (
+        "_is_unreachable",
+        "_place",
+        "accepted_up_to",
+        "compacted_up_to",
+        "last_saved",
+        "owed_up_to",
+        "resent_up_to",
+    )
 
     def __init__(self, next: int) -> None:
         super().__init__(next)
         self.accepted_up_to = 0
         self.last_saved = 0
-        self.resent_up_to = 0
+        self.resent_up_to = self.owed_up_to = 0
         self.compacted_up_to = 0
         self._place = (0, 0)
         self._is_unreachable = False

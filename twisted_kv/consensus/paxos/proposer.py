@@ -6,7 +6,8 @@ Source: Lamport, Paxos Made Simple §2.2 (phase 2), §3 (parallel slots under on
 from itertools import takewhile
 
 from twisted_kv.consensus import leadership
-from twisted_kv.consensus.leadership import confirm_reads, record_contact
+from twisted_kv.consensus.leadership import choose_trailing, confirm_reads, record_contact
+from twisted_kv.consensus.paxos.learner import is_accepted
 from twisted_kv.consensus.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatAck, TakeOver
 from twisted_kv.consensus.paxos.progress import Progress
 from twisted_kv.consensus.paxos.roles import Leader
@@ -23,16 +24,23 @@ def propose_batch(state: State, role: Leader) -> None:
         index = state.slots.last + 1
         state.slots.put(Entry(index, state.ballot, tuple(role.batch)))
         role.undecided[index] = set()
-        role.batch = []
-        role.batch_bytes = 0
+        leadership.record_entry(state, role)
 
 
 def send_proposals(state: State, role: Leader) -> None:
-    """Propose undecided slots to each peer whose window has room. Peers request decided ones themselves."""
+    """Propose undecided slots to each peer whose window has room. Peers request decided ones themselves.
+
+    A trailing voter also gets the proposals that were held back and have been decided since.
+    """
     settings = state.settings
     for node, peer in role.peers.items():
+        if node in role.trailing.nodes:
+            peer.owed_up_to = state.slots.last
         while peer.next <= state.slots.last and peer.has_room(settings.window_messages, settings.window_bytes):
-            entries, size = _proposals(state, role, node, peer.next, state.slots.last)
+            if role.trailing.holds_back(node, peer.next):
+                break
+            owed = peer.owed_up_to if peer.next > state.slots.boundary.index else 0
+            entries, size = _proposals(state, role, node, peer.next, state.slots.last, owed)
             if not entries:
                 peer.next = state.slots.last + 1
                 break
@@ -42,11 +50,9 @@ def send_proposals(state: State, role: Leader) -> None:
 
 def tick_heartbeats(state: State, role: Leader) -> None:
     """Count a leader's tick, and send heartbeats every ``heartbeat_ticks``."""
-    role.beat_ticks += 1
-    if role.beat_ticks >= state.settings.heartbeat_ticks:
+    if leadership.tick_heartbeats(state, role):
         for node in role.peers:
             _send_heartbeat(state, role, node)
-        role.beat_ticks = 0
 
 
 def start_read_round(state: State, role: Leader) -> None:
@@ -54,20 +60,24 @@ def start_read_round(state: State, role: Leader) -> None:
 
     Wait until the barrier is decided. Before that, an earlier leader may have decided more than this node knows.
     """
-    if state.commit >= role.barrier and role.reads.start_round(state.commit):
-        for node in state.others:
+    if state.commit >= role.barrier:
+        for node in leadership.start_round(state, role):
             _send_heartbeat(state, role, node)
-        confirm_reads(state, role)
 
 
-def _proposals(state: State, role: Leader, node: NodeID, first: int, last: int) -> tuple[tuple[Entry, ...], int]:
-    """Return up to one message's worth of undecided entries that a peer has not accepted, and their size."""
+def _proposals(
+    state: State, role: Leader, node: NodeID, first: int, last: int, owed: int = 0
+) -> tuple[tuple[Entry, ...], int]:
+    """Return up to one message's worth of undecided entries that a peer has not accepted, and their size.
+
+    Up to the slot ``owed``, this ballot's decided proposals are included.
+    """
     slots = state.slots
     entries: list[Entry] = []
     total = 0
-    for index in range(max(first, state.commit + 1), last + 1):
+    for index in range(first if first <= owed else max(first, state.commit + 1), last + 1):
         acceptors = role.undecided.get(index)
-        if acceptors is None or node in acceptors:
+        if node in acceptors if acceptors is not None else index > owed or not is_accepted(state, index):
             continue
         size = slots.size_of(index)
         if entries and total + size > state.settings.append_bytes_max:
@@ -98,6 +108,7 @@ def handle_accepted(state: State, role: Leader, message: Accepted) -> None:
     record_accepted(state, role, message.sender, (*takewhile(accepted_up_to.__ge__, role.undecided), *slots))
     if last > accepted_up_to:
         _resend_missing(state, role, message.sender, peer, last)
+    choose_trailing(state, role)
     finish_transfer_if_caught_up(state, role)
 
 
@@ -132,6 +143,7 @@ def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> N
     peer.round = max(peer.round, min(message.round, role.reads.round))
     peer.compacted_up_to = max(peer.compacted_up_to, message.compacted_up_to)
     confirm_reads(state, role)
+    choose_trailing(state, role)
     _update_min_needed_slot(state, role)
     unanswered = _first_unacknowledged(role, message.sender, peer.next)
     if peer.on_heartbeat_ack(message.accepted_up_to, unanswered):

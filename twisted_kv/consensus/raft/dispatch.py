@@ -28,7 +28,9 @@ from twisted_kv.consensus.raft.messages import (
 from twisted_kv.consensus.raft.roles import Candidate, Follower, Leader, Learner, PreCandidate, RoleState
 from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.types import (
+    AnswerLate,
     DiskFull,
+    FollowerReading,
     LearnerSeen,
     PeerUnreachable,
     SaveResumed,
@@ -191,4 +193,6 @@ EVENT_HANDLERS: Final[dict[type, Callable[[State, Any], None]]] = {
     TransferLeadership: transfer.start,
     LearnerSeen: replication.add_learner,
     PeerUnreachable: leadership.handle_peer_unreachable,
+    AnswerLate: leadership.handle_answer_late,
+    FollowerReading: leadership.handle_follower_reading,
 }

@@ -81,15 +81,22 @@ def is_up_to_date(state: State, last_index: int, last_term: int) -> bool:
 
 
 def handle_pre_vote_request(state: State, role: object, message: PreVoteRequest) -> None:
-    """Answer whether this node would vote for the sender in ``message.term``, without changing any state."""
+    """Answer whether this node would vote for the sender in ``message.term``, without changing its term or vote.
+
+    A sender that is behind, as a trailing voter usually is, cannot win. This node then campaigns immediately.
+    """
     if has_active_leader(state):
         return
-    granted = (
-        message.term > state.term
-        and state.disk_problem is None
-        and is_up_to_date(state, message.last_index, message.last_term)
-    )
+    is_behind = not is_up_to_date(state, message.last_index, message.last_term)
+    granted = message.term > state.term and state.disk_problem is None and not is_behind
     state.outbox.append(PreVoteAnswer(state.node, message.sender, state.term, message.term, granted))
+    if (
+        is_behind
+        and isinstance(role, Follower)
+        and state.elapsed >= state.settings.election_ticks
+        and may_campaign(state)
+    ):
+        start_pre_vote(state)
 
 
 def handle_vote_request(state: State, role: object, message: VoteRequest) -> None:

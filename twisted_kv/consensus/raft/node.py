@@ -81,6 +81,7 @@ class RaftNode(Core[State]):
         log = self.state.log
         index = min(index, log.saved)
         if index > log.boundary.index:
+            self._send_held_entries()
             log.compact(index)
 
     def _end_batch(self, role: Leader) -> None:

@@ -3,11 +3,12 @@
 Source: Raft §5.3, §5.4.2; thesis §10.2.1 (pipelining).
 """
 
-from twisted_kv.consensus.leadership import confirm_reads, record_contact
+from twisted_kv.consensus import leadership
+from twisted_kv.consensus.leadership import choose_trailing, confirm_reads, record_contact
 from twisted_kv.consensus.quorum import committed_index
 from twisted_kv.consensus.raft import snapshots, transfer
 from twisted_kv.consensus.raft.messages import Append, AppendAck, AppendRefused, Heartbeat, HeartbeatAck
-from twisted_kv.consensus.raft.progress import Progress
+from twisted_kv.consensus.raft.progress import Progress, ReplicationMode
 from twisted_kv.consensus.raft.roles import Follower, Leader, Learner
 from twisted_kv.consensus.raft.state import State
 from twisted_kv.consensus.types import Entry, LearnerSeen, NodeID
@@ -19,8 +20,7 @@ def append_batch(state: State, role: Leader) -> None:
     """Append the pending commands, if any, as one entry."""
     if role.batch:
         state.log.append([Entry(state.log.last + 1, state.term, tuple(role.batch))])
-        role.batch = []
-        role.batch_bytes = 0
+        leadership.record_entry(state, role)
 
 
 def send_appends(state: State, role: Leader) -> None:
@@ -30,15 +30,15 @@ def send_appends(state: State, role: Leader) -> None:
         while peer.may_send(log.last, settings.window_messages, settings.window_bytes):
             if peer.next <= log.boundary.index:
                 snapshots.offer(state, node, peer)
+            elif peer.mode is ReplicationMode.STREAM and role.trailing.holds_back(node, peer.next):
+                break
             else:
                 _send_entries(state, node, peer)
 
 
 def tick_heartbeats(state: State, role: Leader) -> None:
     """Count a leader's tick, and send heartbeats every ``heartbeat_ticks``."""
-    role.beat_ticks += 1
-    if role.beat_ticks >= state.settings.heartbeat_ticks:
-        role.beat_ticks = 0
+    if leadership.tick_heartbeats(state, role):
         for node, peer in role.peers.items():
             _send_heartbeat(state, role, node, peer)
 
@@ -49,10 +49,9 @@ def start_read_round(state: State, role: Leader) -> None:
     Wait until an entry of the current term is committed. Before that, an earlier leader may have committed more than
     ``commit`` says.
     """
-    if state.log.term_at(state.commit) == state.term and role.reads.start_round(state.commit):
-        for node in state.others:
+    if state.log.term_at(state.commit) == state.term:
+        for node in leadership.start_round(state, role):
             _send_heartbeat(state, role, node, role.peers[node])
-        confirm_reads(state, role)
 
 
 def _send_entries(state: State, node: NodeID, peer: Progress) -> None:
@@ -85,6 +84,7 @@ def handle_append_ack(state: State, role: Leader, message: AppendAck) -> None:
         return
     if peer.on_ack(message.index, state.log.boundary.index) and message.index > state.commit:
         advance_commit(state, role)
+    choose_trailing(state, role)
     transfer.finish_if_caught_up(state, role)
 
 
@@ -110,6 +110,7 @@ def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> N
         return
     peer.round = max(peer.round, min(message.round, role.reads.round))
     confirm_reads(state, role)
+    choose_trailing(state, role)
     if peer.on_heartbeat_ack():
         if peer.next <= state.log.boundary.index:
             peer.probe(peer.next)

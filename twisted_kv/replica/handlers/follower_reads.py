@@ -14,7 +14,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 
 from twisted_kv.common.codec import Malformed
-from twisted_kv.consensus.types import NodeID, NotLeader, Role
+from twisted_kv.consensus.types import FollowerReading, NodeID, NotLeader, Role
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
@@ -55,6 +55,8 @@ class FollowerReads(Handlers):
         request, replica = INDEX_REQUESTS.decode(body), self._replica()
         if request.gid != self._gid or (replica is not None and request.identity != replica.identity):
             return self._reject(f"this is a server of another group than {request.gid}")
+        if replica is not None:
+            replica.step(FollowerReading())
         return self._read(_NO_KEYS, lambda _: Done(0 if replica is None else replica.applied))
 
     def can_read(self) -> bool:

@@ -25,6 +25,7 @@ from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.consensus.types import (
     NOBODY,
+    AnswerLate,
     CoreStatus,
     DiskFull,
     Entry,
@@ -41,6 +42,7 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.errors import Overloaded, StartRefused
 from twisted_kv.interfaces import IConsensus
+from twisted_kv.replica.log.late_answers import LateAnswers
 from twisted_kv.replica.log.log_writer import LogWriter
 from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener, IThrottle
 from twisted_kv.replica.log.pending import LeadershipLost, PendingCommands, PendingReads, ReadAbandoned
@@ -111,6 +113,7 @@ class Replica:
         self._applied = applied
         self._next_run: IDelayedCall | None = None
         self._ticks: Periodic = Periodic(parts.clock, TICK_SECONDS, self._tick)
+        self._late_answers: LateAnswers = LateAnswers(parts.clock, self._on_late)
         self._phase = Phase.RUNNING
         self._queue: WorkQueue = WorkQueue(parts.clock, parts.settings)
         # The Ready that is being saved, whether entries are queued for applying, and the callers that wait for both to
@@ -215,6 +218,7 @@ class Replica:
         self._phase = Phase.STOPPED
         self._writer.abandon()
         self._ticks.stop()
+        self._late_answers.stop()
         if self._next_run is not None and self._next_run.active():
             self._next_run.cancel()
         self._proposals.stop()
@@ -469,6 +473,8 @@ class Replica:
                 if ready is None:
                     break
                 self._process(ready)
+            if not self.is_stopped:
+                self._late_answers.update(self._core.awaited_answer())
         except Exception:
             self._fail(Failure())
         finally:
@@ -675,6 +681,9 @@ class Replica:
         self._core.tick()
         self._machine.free_memory()
         self.wake()
+
+    def _on_late(self) -> None:
+        self.step(AnswerLate())
 
     def _on_disk_event(self, event: DiskFull | SaveStalled | SaveResumed) -> None:
         """Pass a disk event to the core, which neither leads nor votes while a save is stalled."""

@@ -8,7 +8,7 @@ elected, and leaders that are isolated with uncommitted entries. Some phases run
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.consensus.types import NOBODY, PeerUnreachable, Role, TransferLeadership
+from twisted_kv.consensus.types import NOBODY, AnswerLate, PeerUnreachable, Role, TransferLeadership
 from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster, CoreMember
 from twisted_kv.simulation.cores.fuzzer.scripted_faults import SCRIPTED_FAULTS, ScriptedFault
 from twisted_kv.simulation.nemesis.crash_points import ELECTION_POINTS, LOG_POINTS
@@ -361,7 +361,7 @@ class RandomFaults:
         for sender, receiver in sorted(self._cluster.network.cut):
             member = self._cluster.members[sender - 1]
             if member.up and not member.is_paused and chance(self._random, 0.3):
-                member.step(PeerUnreachable(receiver))
+                member.step(one_of(self._random, (PeerUnreachable(receiver), PeerUnreachable(receiver), AnswerLate())))
 
     # ── replayed messages ──────────────────────────────────────────────────────────────────────────
 

@@ -122,8 +122,9 @@ class CoreAdapter(ABC):
 
     def __init__(self, core_class: type[Any] | None = None, append_bytes_max: int = MIB) -> None:
         self._core_class = core_class or self.default_class
+        # Trailing voters only delay messages, which the network of the model does anyway.
         self._settings = CoreSettings(
-            heartbeat_ticks=1, election_ticks=ELECTION_TICKS, append_bytes_max=append_bytes_max
+            heartbeat_ticks=1, election_ticks=ELECTION_TICKS, append_bytes_max=append_bytes_max, lets_voters_trail=False
         )
 
     def make_core(self, node: int, voters: frozenset[int], restored: Restored, applied: int) -> IConsensus:
