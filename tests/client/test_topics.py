@@ -490,3 +490,13 @@ def test_a_group_publishes_nothing_until_all_its_members_can(key):
 @pytest.mark.parametrize("key", ["secret", "topic/{t}/events/1", "topic/{t}/consumers/", "topic/{}/events/"])
 def test_the_step_cannot_be_used_on_other_keys(key):
     assert "not the head" in check_part(Step("e", key, "a"), 100).text
+
+
+def test_a_waiting_reader_gets_all_events_of_a_transaction_that_exceeds_a_page_of_its_watch(cluster, run, clerk, topic):
+    reader = topic.follow()
+    first = reader.next()
+    run(clerk.topic(next(NAMES)).follow().next(wait=5))  # meanwhile, the reader starts to watch
+    run(clerk.transact((), [Publish(topic.name, "x" * 300_000)] * 6))
+    started = cluster.now
+    assert [run(first).number, *[run(reader.next(wait=60)).number for _ in range(5)]] == [1, 2, 3, 4, 5, 6]
+    assert cluster.now - started < 60

@@ -271,8 +271,9 @@ class EventCursor:
         while not watch.is_drained and not changes[-1].resync:
             changes.append(await watch.next())
         for change in changes:
-            is_new = change.value is not None and change.revision > position.revision
-            if change.resync or (is_new and number_in(change.key) != position.number + len(self._buffer) + 1):
+            number = number_in(change.key)  # the events of one transaction share a revision, but not always a page
+            is_new = change.value is not None and (change.revision, number) > (position.revision, position.number)
+            if change.resync or (is_new and number != position.number + len(self._buffer) + 1):
                 self.stop_watching()
                 break
             if is_new:
