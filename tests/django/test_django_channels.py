@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections import Counter
+from concurrent.futures import Future
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -178,3 +179,29 @@ def test_mailboxes_drop_unread_messages_and_wake_other_threads(monkeypatch):
     now[0] = 61
     boxes.expire()
     assert not boxes.has("unread") and [boxes.take("read") for _ in range(2)] == [b"new", None]
+
+
+def test_a_worker_gets_the_message_that_its_canceled_receive_was_taking(make_layer, monkeypatch):
+    from twisted_kv.asyncio import ConsumedEvent
+
+    layer, finish = make_layer(), ConsumedEvent.finish
+    finishing, canceled = Future(), Future()
+
+    async def finish_late(event):
+        finishing.set_result(None)
+        await asyncio.wrap_future(canceled)
+        await finish(event)
+
+    async def work():
+        await layer.send("shared", {"n": 0})
+        first = asyncio.create_task(layer.receive("shared"))
+        await asyncio.wrap_future(finishing)
+        first.cancel()
+        await asyncio.wait([first])
+        second = asyncio.create_task(layer.receive("shared"))
+        await layer.group_add("room", "other")  # meanwhile, the second call starts to wait
+        canceled.set_result(None)
+        assert await second == {"n": 0}
+
+    monkeypatch.setattr(ConsumedEvent, "finish", finish_late)
+    run(work())

@@ -225,14 +225,18 @@ class ChannelLayer(BaseChannelLayer):
             try:
                 try:
                     if not process.mailboxes.has(channel):
-                        await asyncio.shield(take(await consumer.next()))
+                        taking = asyncio.create_task(take(await consumer.next()))
+                        try:
+                            await asyncio.shield(taking)
+                        finally:  # after a cancellation, the next call must find this message instead of waiting
+                            await taking
                 except EventsMissed:  # no worker has asked for these messages in time
                     await consumer.skip_missed()
             except NotAuthorized:
                 raise
             except KVError as error:
                 log.warning("The channel layer cannot read the channel %r, and will retry: %s", channel, error)
-                del process.consumers[channel]
+                process.consumers.pop(channel, None)
                 await asyncio.sleep(RETRY_SECONDS)
 
 
