@@ -245,6 +245,14 @@ def test_rejected_tasks_do_not_block_later_ones(echo, queue, relay) -> None:
     assert queued(queue) == ["healthy"] and relay.rows.count() == 101
 
 
+def test_the_largest_task_that_is_accepted_can_be_relayed(echo, queue, relay) -> None:
+    for size in range(2 << 20, 0, -100):
+        with suppress(ValueTooLarge), without_relay():
+            echo.enqueue("x" * size)
+            break
+    assert relay.sweep() == {} and queue.count() == 1
+
+
 def test_a_database_error_after_the_commit_does_not_fail_the_request(echo, queue, relay) -> None:
     def fail_to_delete(execute, sql, *rest):
         if sql.startswith("DELETE"):

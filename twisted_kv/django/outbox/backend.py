@@ -20,7 +20,7 @@ from twisted_kv.django.apps import errors_from
 from twisted_kv.django.connection import log
 from twisted_kv.django.outbox.apps import OutboxConfig
 from twisted_kv.django.task_backend import RESULT_ID, TaskBackend
-from twisted_kv.django.task_records import TaskRecord
+from twisted_kv.django.task_records import SPARE_CHARACTERS, TaskRecord
 lazy from twisted_kv.django.outbox.relay import PAGE_TASKS, OutboxRelay
 
 COMMIT_TIMEOUT_SECONDS: Final = 1.0
@@ -28,6 +28,7 @@ COMMIT_TIMEOUT_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 10.0
 """After such a call has failed, the process leaves its tasks to the workers for this long."""
 UNSENT_MAX: Final = 100_000
+MESSAGE_BYTES_MAX: Final = VALUE_BYTES_DEFAULT - SPARE_CHARACTERS
 SWEEP_SECONDS: Final = 2.0
 CLEANUP_SECONDS: Final = 60.0
 """How often a worker deletes receipts, and repeats an error in its log."""
@@ -46,8 +47,8 @@ class OutboxBackend(TaskBackend):
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         with self.new_message(task, args, kwargs) as record:
-            if len(message := record.encode()) > VALUE_BYTES_DEFAULT:
-                raise ValueTooLarge(f"the task has {len(message)} bytes, but the limit is {VALUE_BYTES_DEFAULT}")
+            if len(message := record.encode()) > MESSAGE_BYTES_MAX:
+                raise ValueTooLarge(f"the task has {len(message)} bytes, but the limit is {MESSAGE_BYTES_MAX}")
             self._relay().rows.create(task_id=record.id, backend=self.alias, queue=record.queue, message=message)
             connection = connections[self._database]
             if connection.in_atomic_block or connection.get_autocommit():  # manual commits have no hook
