@@ -5,6 +5,7 @@ import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
+from functools import partial
 
 import pytest
 from django.core.cache import cache, caches
@@ -177,16 +178,17 @@ def failed_calls(change_settings, monkeypatch):
     """Set READ_TIMEOUT, and return a list of the calls that requests make, which all fail until the list has None."""
     change_settings(CACHES={"default": {**OURS, "OPTIONS": {"READ_TIMEOUT": 100}}})
     cache.set_many({"kept": "old", "set": "old", "many": "old"})
-    calls, call = [], get_clerk()._call
+    calls, clerk = [], get_clerk()
 
-    def fail(function):
+    def fail(method, *args, **kwargs):
         if None in calls:
-            return call(function)
+            return method(*args, **kwargs)
         if not threading.current_thread().daemon:
-            calls.append(function)
+            calls.append(method)
         raise Unavailable("no leader")
 
-    monkeypatch.setattr(get_clerk(), "_call", fail)
+    for name in ("get", "get_many", "put", "put_many", "delete", "delete_many", "transact", "touch", "increment"):
+        monkeypatch.setattr(clerk, name, partial(fail, getattr(clerk, name)))
     yield calls
     calls.append(None)
     wait_until(lambda: not outage.is_current, "the outage ends")

@@ -31,24 +31,33 @@ from twisted_kv import QuotaExceeded, ValueTooLarge
 from twisted_kv.blocking import ControllerClerk
 from twisted_kv.django import get_clerk
 from twisted_kv.django.outbox import OutboxBackend
+from twisted_kv.django.outbox.backend import RelayTimes
 from twisted_kv.operations.admin.app_permissions import app_prefixes
 
 OURS = {"BACKEND": "twisted_kv.django.outbox.OutboxBackend", "QUEUES": ["default", "mail"], "DATABASE": "outbox"}
 APPS = [*SETTINGS["INSTALLED_APPS"], "twisted_kv.django.outbox"]
 
 
+def timed_backend(alias: str, params: dict) -> OutboxBackend:
+    return OutboxBackend(alias, params, params["TIMES"])
+
+
+@pytest.fixture
+def times() -> RelayTimes:
+    return RelayTimes(commit_timeout=LIMIT_SECONDS)
+
+
 @pytest.fixture(autouse=True)
-def site(app: str, change_settings, tmp_path, monkeypatch):
+def site(app: str, times, change_settings, tmp_path, monkeypatch):
     """Set up a site with an empty outbox, and return its settings."""
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db"), "OPTIONS": {"timeout": 120}}
     database = json.loads(os.environ.get("OUTBOX_DATABASE", "null")) or database
     monkeypatch.setitem(
         connections.settings, "outbox", connections.configure_settings({"default": database})["default"]
     )
-    monkeypatch.setattr("twisted_kv.django.outbox.backend.COMMIT_TIMEOUT_SECONDS", LIMIT_SECONDS)
-    monkeypatch.setattr(OutboxBackend, "_paused_until", -inf)
     values = {"INSTALLED_APPS": APPS, "TASKS": {"default": OURS, "other": OURS}}
-    change_settings(**values)
+    timed = OURS | {"BACKEND": f"{__name__}.timed_backend", "TIMES": times}
+    change_settings(INSTALLED_APPS=APPS, TASKS={"default": timed, "other": timed})
     call_command("migrate", database="outbox", verbosity=0)
     databases = SETTINGS["DATABASES"] | {"outbox": database}
     yield SETTINGS | values | {"DATABASES": databases, "TWISTED_KV": {"APP": app, "TIMEOUT": 120}}
@@ -66,7 +75,9 @@ def echo(site):
 
 @pytest.fixture
 def relay(site):
-    return task_backends["default"]._relay()
+    from twisted_kv.django.outbox.relay import OutboxRelay
+
+    return OutboxRelay(task_backends["default"], "outbox")
 
 
 @pytest.fixture
@@ -153,7 +164,7 @@ def test_a_killed_process_neither_loses_nor_repeats_a_task(app: str, site, queue
     assert [*get_clerk().keys(f"{app}/outbox/")] == [f"{app}/outbox/{{{app}/default}}"]
 
 
-def test_a_stalled_relay_does_not_repeat_a_task_whose_receipt_is_gone(echo, queue, relay, monkeypatch) -> None:
+def test_a_stalled_relay_does_not_repeat_a_task_whose_receipt_is_gone(echo, queue, relay, times, monkeypatch) -> None:
     def stall(*args, **kwargs):
         patch.undo()
         assert relay.sweep() == {} and queued(queue) == ["once"]
@@ -166,11 +177,11 @@ def test_a_stalled_relay_does_not_repeat_a_task_whose_receipt_is_gone(echo, queu
     with monkeypatch.context() as patch:
         patch.setattr(get_clerk(), "transact", stall)
         echo.enqueue("once")
-    assert queued(queue) == [] and OutboxBackend._paused_until == -inf
+    assert queued(queue) == [] and times.paused_until == -inf
 
 
 @pytest.mark.slow
-def test_concurrent_relays_add_each_task_once(echo, queue, relay, monkeypatch) -> None:
+def test_concurrent_relays_add_each_task_once(echo, queue, relay, times, monkeypatch) -> None:
     backend, stopping = OutboxBackend, threading.Event()
     steps_to_store = backend.steps_to_store
 
@@ -184,8 +195,7 @@ def test_concurrent_relays_add_each_task_once(echo, queue, relay, monkeypatch) -
         connections.close_all()
 
     monkeypatch.setattr(backend, "steps_to_store", without_job_id)
-    monkeypatch.setattr("twisted_kv.django.outbox.backend.SWEEP_SECONDS", 0.01)
-    monkeypatch.setattr("twisted_kv.django.outbox.backend.CLEANUP_SECONDS", 0.05)
+    times.sweep_seconds, times.cleanup_seconds = 0.01, 0.05
     with ThreadPoolExecutor(6) as pool:
         try:
             for _ in range(3):
@@ -198,9 +208,8 @@ def test_concurrent_relays_add_each_task_once(echo, queue, relay, monkeypatch) -
 
 
 @pytest.mark.slow
-def test_only_one_request_waits_for_a_store_that_is_down(store, echo, queue, relay, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("twisted_kv.django.outbox.backend.COMMIT_TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr("twisted_kv.django.outbox.backend.PAUSE_SECONDS", inf)
+def test_only_one_request_waits_for_a_store_that_is_down(store, echo, queue, relay, times, caplog) -> None:
+    times.commit_timeout, times.pause_seconds = 0.1, inf
     store.pause()
     try:
         results = [echo.enqueue(number) for number in range(3)]

@@ -11,6 +11,7 @@ from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
 from twisted_kv.state_machine.commands import LOCKED, ErrorOutcome, Operation, SetFull
 from twisted_kv.state_machine.commit_commands import LockedPart
 from twisted_kv.state_machine.keys.growth import GrowthLimits
+from twisted_kv.state_machine.keys.job_names import range_of_priority
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, JOB_RESULTS, FinishedJob, FinishJob, NoJob, TakeJob
 from twisted_kv.state_machine.keys.permissions import keys_read, keys_written
 from twisted_kv.state_machine.keys.transaction_checks import check_request
@@ -29,7 +30,7 @@ class Queue:
 
     def __init__(self) -> None:
         self.shard, self.model = Shard(), ModelKeys()
-        self._session = self.shard.sessions.open(bytes(16), "")
+        self.session = self.shard.sessions.open(bytes(16), "")
         self._sequence = 0
 
     def put(self, **keys: Any) -> None:
@@ -48,7 +49,7 @@ class Queue:
 
     def _execute(self, verb: str, value: bytes, full: SetFull | None = None) -> Any:
         self._sequence += 1
-        operation = Operation(verb, QUEUE, value, self._session, self._sequence, self._sequence)
+        operation = Operation(verb, QUEUE, value, self.session, self._sequence, self._sequence)
         limits = full and GrowthLimits(full, SetQuotaUsage(), QuotaIndex(), Counter())
         outcome = finish(self.shard.execute(operation, LIMIT, limits=limits))
         is_locked = self.model.is_locked(verb, QUEUE, value)
@@ -66,7 +67,7 @@ def test_an_older_worker_is_marked_only_if_all_members_do_so(level: int, is_lock
     queue.put(partitions="8")
     if is_locked:
         queue.lock("turn.older")
-    take = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), queue._session, 2, 2)
+    take = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), queue.session, 2, 2)
     assert isinstance(JOB_RESULTS.decode(finish(queue.shard.execute(take, LIMIT, level=level)).value), NoJob)
     assert (f"{QUEUE}turn.older" in queue.shard.keys) == is_marked and not [*queue.shard.keys.leases]
 
@@ -98,7 +99,7 @@ def test_priorities_count_only_if_all_members_know_them(level: int, name: str, k
     queue = Queue()
     queue.put(waiting_t1="0")
     queue.put(**{f"{kind}_0.000t2": "0"})
-    take = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), queue._session, 3, 3)
+    take = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), queue.session, 3, 3)
     assert JOB_RESULTS.decode(finish(queue.shard.execute(take, LIMIT, level=level)).value).name == name
 
 
@@ -109,9 +110,9 @@ def test_an_upgrade_keeps_the_index_of_a_queue_without_priorities(others: list[s
         queue.put(**{f"waiting_{name}": "0"})
     keys = queue.shard.keys
     finish(keys.creation_orders.by_age(keys, QUEUE + "waiting/", QUEUE + "waiting0"))
-    [before] = keys.creation_orders._indexes
+    work = sum(keys.creation_orders.by_age(keys, *range_of_priority(QUEUE, "waiting", 0)))
+    assert (work == 0) == (not others)
     assert queue.change(TakeJob(1, 1000)).name == names[0]
-    assert (keys.creation_orders._indexes == [before]) == (not others)
     queue.put(**{"waiting_0.099t": "0", "waiting_t0": "0"})
     assert [queue.change(TakeJob(2 + n, 1000)).name for n in range(21)] == ["0.099t", *names[1:], "t0"]
 

@@ -4,10 +4,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import batched
 from math import inf
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from django.apps import apps
@@ -23,24 +24,38 @@ from twisted_kv.django.task_backend import RESULT_ID, TaskBackend
 from twisted_kv.django.task_records import SPARE_CHARACTERS, TaskRecord
 lazy from twisted_kv.django.outbox.relay import PAGE_TASKS, OutboxRelay
 
-COMMIT_TIMEOUT_SECONDS: Final = 1.0
-"""The timeout of the calls that follow a commit, for which a request waits."""
-PAUSE_SECONDS: Final = 10.0
-"""After such a call has failed, the process leaves its tasks to the workers for this long."""
 UNSENT_MAX: Final = 100_000
 MESSAGE_BYTES_MAX: Final = VALUE_BYTES_DEFAULT - SPARE_CHARACTERS
-SWEEP_SECONDS: Final = 2.0
-CLEANUP_SECONDS: Final = 60.0
-"""How often a worker deletes receipts, and repeats an error in its log."""
+
+
+@dataclass
+class RelayTimes:
+    """When tasks are relayed. Django makes a backend for each thread, and they share one of these.
+
+    Attributes:
+        commit_timeout: the timeout of the calls that follow a commit, for which a request waits.
+        pause_seconds: after such a call has failed, the process leaves its tasks to the workers for this long.
+        sweep_seconds: how often a worker looks for tasks in the table.
+        cleanup_seconds: how often a worker deletes receipts, and repeats an error in its log.
+        paused_until: the end of the current pause.
+    """
+
+    commit_timeout: float = 1.0
+    pause_seconds: float = 10.0
+    sweep_seconds: float = 2.0
+    cleanup_seconds: float = 60.0
+    paused_until: float = -inf
+
+
+_TIMES: Final = RelayTimes()
 
 
 class OutboxBackend(TaskBackend):
     """A TaskBackend whose ``enqueue`` is part of the current transaction in the database ``DATABASE``."""
 
-    _paused_until: ClassVar[float] = -inf
-
-    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+    def __init__(self, alias: str, params: dict[str, Any], times: RelayTimes = _TIMES) -> None:
         super().__init__(alias, params)
+        self._times = times
         self._database = params.get("DATABASE", DEFAULT_DB_ALIAS)
         # Each connection's queue names and task IDs since its last commit. Some may have been rolled back.
         self._unsent: WeakKeyDictionary[Any, deque[tuple[str, str]]] = WeakKeyDictionary()
@@ -75,20 +90,20 @@ class OutboxBackend(TaskBackend):
         while not stopping.is_set():
             try:
                 connection.set_autocommit(True)  # whatever the site's AUTOCOMMIT setting is
-                if (errors := relay.sweep()) and time.monotonic() >= logged_at + CLEANUP_SECONDS:
+                if (errors := relay.sweep()) and time.monotonic() >= logged_at + self._times.cleanup_seconds:
                     logged_at = time.monotonic()
                     _log_errors(errors)
-                if time.monotonic() >= cleaned_at + CLEANUP_SECONDS:
+                if time.monotonic() >= cleaned_at + self._times.cleanup_seconds:
                     cleaned_at = time.monotonic()
                     relay.delete_receipts()
             except Closed:
                 return
             except Exception as error:
-                if time.monotonic() >= logged_at + CLEANUP_SECONDS:
+                if time.monotonic() >= logged_at + self._times.cleanup_seconds:
                     logged_at = time.monotonic()
                     log.error("Cannot sweep the outbox: %s", error, exc_info=not isinstance(error, KVError | Error))
                 connection.close()  # the database may have restarted
-            stopping.wait(SWEEP_SECONDS)
+            stopping.wait(self._times.sweep_seconds)
 
     def _relay(self, timeout: float | None = None) -> OutboxRelay:
         self._check_table()
@@ -106,16 +121,16 @@ class OutboxBackend(TaskBackend):
         while unsent:
             queue, id = unsent.popleft()
             queues.setdefault(queue, []).append(id)
-        if not queues or time.monotonic() < OutboxBackend._paused_until:
+        if not queues or time.monotonic() < self._times.paused_until:
             return
         try:
-            relay = self._relay(COMMIT_TIMEOUT_SECONDS)
+            relay = self._relay(self._times.commit_timeout)
             for queue, ids in queues.items():
                 for page in batched(ids, PAGE_TASKS, strict=False):
                     for error in relay.send(queue, page).values():
                         raise error
         except Exception as error:
-            OutboxBackend._paused_until = time.monotonic() + PAUSE_SECONDS
+            self._times.paused_until = time.monotonic() + self._times.pause_seconds
             is_expected = isinstance(error, KVError | Error)
             log.warning("Tasks stay in the outbox until a worker relays them: %s", error, exc_info=not is_expected)
 
