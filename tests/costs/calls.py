@@ -237,7 +237,7 @@ def idle(name: str, seconds: float, begin: Callable[[Clerk], Any] | None = None)
     async def prepare(cluster: MeteredCluster) -> Any:
         if begin is not None:
             cluster.kept[name] = await begin(cluster.open_clerk())
-            await cluster.sleep(1)
+        await cluster.sleep(1)  # trailing followers get the entries of earlier work
         return partial(cluster.sleep, seconds)
 
     return Load(name, prepare, seconds / 60, includes_upkeep=begin is None, is_long=begin is not None)
