@@ -40,6 +40,7 @@ from twisted_kv.listeners.etcd.errors import (
     EtcdError,
     unsupported,
 )
+from twisted_kv.listeners.etcd.key_reads import KeyReads
 from twisted_kv.listeners.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.listeners.etcd.lock_calls import WAITING_CALLS, LockCalls
 from twisted_kv.listeners.etcd.members import ClientRoute, MemberList
@@ -144,6 +145,7 @@ class Gateway:
         self._tokens = tokens
         self._access = tokens.access
         self._members = members
+        self._key_reads = KeyReads(store)
         self.leader = store.leader
         self.calls: dict[str, Call] = {
             RANGE: self._range,
@@ -283,7 +285,10 @@ class Gateway:
 
     async def _range(self, asked: Asked) -> dict[str, Any]:
         request = RangeRequest(self._store.space, asked.fields)
-        chosen, more, found = await read_request(self._store, asked.caller, request)
+        if request.single_key and (found := await self._key_reads.read(asked.caller, request.single_key)):
+            chosen, more = found.entries, False
+        else:
+            chosen, more, found = await read_request(self._store, asked.caller, request)
         kvs = many(chosen, request.key_value)
         return {"header": self._header(found.present)} | message(kvs=kvs, more=more, count=found.total)
 

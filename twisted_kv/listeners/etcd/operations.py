@@ -187,6 +187,12 @@ class RangeRequest:
         return min(self._limit + 1, ALL_KEYS) if has_limit else ALL_KEYS
 
     @property
+    def single_key(self) -> str | None:
+        """The key, if the request is only for the current value of one key."""
+        is_plain = not (self.revision or self._has_no_keys or self._has_no_values or self._has_filters)
+        return self._key if is_plain and self._end is None else None
+
+    @property
     def step(self) -> Step:
         """The step that reads the range in a transaction. With a limit, it reads only the first keys if possible."""
         limit = None if self._end is None else ALL_KEYS if self.is_reversed and self.keys_max else self.keys_max

@@ -1,0 +1,58 @@
+"""Concurrent reads of single keys share a request, but not their results or errors."""
+
+import json
+from base64 import b64decode
+
+from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer, b64
+from tests.listeners.etcd.test_etcd_access import ANN, log_in
+from twisted_kv.common.constants import MIB
+from twisted_kv.transport.protocol import KV_SCAN
+
+
+def begin_reads(server, keys, *headers):
+    connections = [Connection(server) for _ in keys]
+    for connection, key in zip(connections, keys, strict=True):
+        connection.send("/v3/kv/range", json.dumps({"key": b64(key)}).encode(), *headers)
+    return connections
+
+
+def answers_of(server, connections, seconds=0.1):
+    server.run(seconds)
+    return [json.loads(connection.take().partition(b"\r\n\r\n")[2]) for connection in connections]
+
+
+def test_concurrent_reads_share_a_request_and_answer_like_ranges(server):
+    lease = server.ask("/v3/lease/grant", TTL=60)["ID"]
+    server.put("a", "1", lease=lease)
+    server.put("b", "2")
+    server.put("b", "3")
+    keys = ["b", "absent", "a", "b"]
+    expected = [server.post("/v3/kv/range", {"key": b64(key), "range_end": b64(f"{key}\0")})[1] for key in keys]
+    requests, handle = [], server.group.handlers[KV_SCAN]
+    server.group.handlers[KV_SCAN] = lambda body: (requests.append(body), handle(body))[1]
+
+    assert answers_of(server, begin_reads(server, keys)) == expected
+    assert len([body for body in requests if b"absent" in body or b"}a" in body or b"}b" in body]) == 1
+
+
+def test_a_forbidden_key_fails_only_its_own_read():
+    server = EtcdTestServer(ANN, is_closed=True)
+    token = f"Authorization: {log_in(server)[1]['token']}"
+    assert server.post("/v3/kv/put", {"key": b64("job/1"), "value": b64("x")}, token)[0] == 200
+
+    allowed, forbidden = answers_of(server, begin_reads(server, ["job/1", "other"], token))
+    server.close()
+    assert (allowed["kvs"][0]["value"], forbidden["message"]) == (b64("x"), "etcdserver: permission denied")
+
+
+def test_values_that_are_too_large_together_are_read_separately(server):
+    server.put("large", "x" * MIB)
+    answers = answers_of(server, begin_reads(server, ["large"] * 20), 2)
+    assert [len(b64decode(answer["kvs"][0]["value"])) for answer in answers] == [MIB] * 20
+
+
+def test_a_client_that_leaves_does_not_disturb_the_others(server):
+    server.put("a", "1")
+    leaving, staying = begin_reads(server, ["a", "a"])
+    leaving.close()
+    assert answers_of(server, [staying])[0]["count"] == "1"
