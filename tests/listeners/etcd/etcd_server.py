@@ -183,10 +183,11 @@ class Connection:
         protocol.makeConnection(self.transport)
         self.protocol: Any = protocol
 
-    def send(self, path: str, body: bytes, *headers: str, method: str = "POST") -> None:
+    def send(self, path: str, body: bytes, *headers: str, method: str = "POST", waits: bool = True) -> None:
         lines = [f"{method} {path} HTTP/1.1", "Host: here:2379", f"Content-Length: {len(body)}", *headers, "", ""]
         self.protocol.dataReceived("\r\n".join(lines).encode() + body)
-        self._server.run()
+        if waits:
+            self._server.run()
 
     def take(self) -> bytes:
         """Return what has arrived since the last call."""

@@ -12,7 +12,7 @@ from twisted_kv.transport.protocol import KV_SCAN
 def begin_reads(server, keys, *headers):
     connections = [Connection(server) for _ in keys]
     for connection, key in zip(connections, keys, strict=True):
-        connection.send("/v3/kv/range", json.dumps({"key": b64(key)}).encode(), *headers)
+        connection.send("/v3/kv/range", json.dumps({"key": b64(key)}).encode(), *headers, waits=False)
     return connections
 
 
