@@ -87,6 +87,12 @@ def test_events_are_numbered_from_one_and_keep_their_type(run, clerk, topic):
     assert topic.name in run(topic_names(clerk))
 
 
+def test_topics_are_listed_by_name(run, clerk):
+    for name in ("listed", "listed/more"):
+        run(clerk.topic(name).publish("a"))
+    assert [name for name in run(topic_names(clerk)) if name.startswith("listed")] == ["listed", "listed/more"]
+
+
 def test_publishers_in_cross_group_transactions_do_not_conflict(cluster, run, topic):
     calls = []
 
@@ -279,7 +285,7 @@ def test_a_waiting_consumer_notices_a_seek(cluster, run, topic):
     cluster.pass_time(1)
     run(topic.consumer("c").seek(1))
     assert run(waiting, timeout=10).value == "b"
-    with pytest.raises(EventsMissed):
+    with pytest.raises(EventsMissed, match="has no event 3"):
         run(consumer.seek(3))
 
 
@@ -500,3 +506,30 @@ def test_a_waiting_reader_gets_all_events_of_a_transaction_that_exceeds_a_page_o
     started = cluster.now
     assert [run(first).number, *[run(reader.next(wait=60)).number for _ in range(5)]] == [1, 2, 3, 4, 5, 6]
     assert cluster.now - started < 60
+
+
+def test_a_deleted_topic_is_noticed_after_the_event_of_a_position_has_expired(cluster, run, clerk):
+    topic = clerk.topic(next(NAMES), keep=5)
+    publish(run, topic, "a")
+    positions = [run(topic.follow().next()).position]
+    cluster.pass_time(7)
+    positions.append(run(topic.position()))
+    idle = topic.follow(1)
+    assert run(idle.next(wait=0)) is None
+    run(topic.delete())
+    publish(run, topic, "missed")
+    cluster.pass_time(7)
+    publish(run, topic, "x")
+    for reader in (idle, *map(topic.follow, positions)):
+        with pytest.raises(EventsMissed, match="deleted or restored"):
+            run(reader.next())
+
+
+def test_events_that_were_restored_before_their_head_cause_no_false_error(cluster, run, clerk, topic):
+    run(clerk.put(f"topic/{{{topic.name}}}/events/{1:016}", "a", ttl=5))
+    run(clerk.put(f"topic/{{{topic.name}}}/events/", "1 5000"))
+    positions = run(topic.follow().next()).position, run(topic.position())
+    assert [rest(run, topic.follow(each)) for each in positions] == [[], []]
+    cluster.pass_time(7)
+    publish(run, topic, "b")
+    assert [rest(run, topic.follow(each)) for each in positions] == [["b"], ["b"]]

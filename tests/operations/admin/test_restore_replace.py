@@ -13,7 +13,7 @@ from tests.support.inspected_cluster import InspectedCluster
 from tests.support.real_processes import RealServers, run_kv
 from twisted_kv.blocking import Clerk
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.errors import CommandRefused, EventsMissed, Unavailable
 from twisted_kv.operations.admin.restore import restore
 from twisted_kv.operations.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.operations.admin.restore_marks import MARK_PREFIX, delete_marks, find_marks, put_marks
@@ -130,6 +130,24 @@ def test_overwrite_restores_times_to_live_and_the_check_compares_them(mistake: M
     assert mistake.cluster.run(mistake.restore("overwrite")).of_queues
     assert not wrong().examples
     assert {item for item in mistake.before.items() if "shop/" in item[0]} < mistake.contents().items()
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "replace"])
+def test_only_the_readers_of_a_topic_that_was_rolled_back_get_an_error(tmp_path: Path, mode: str) -> None:
+    with small_cluster() as cluster:
+        clerk, run = cluster.clerk(), cluster.run
+        changed, same = clerk.topic("changed", keep=600), clerk.topic("same")
+        for topic in (changed, same):
+            run(topic.publish("a"))
+        archive = take_backup(cluster, tmp_path / "b")
+        run(changed.publish("lost"))
+        ahead, current = run(changed.position()), run(same.position())
+        run(restore(clerk, run(clerk.configuration()), archive, mode, 5, print, no_preparation))
+        assert run(clerk.topic("changed", keep=1).publish("missed")) == 2
+        cluster.pass_time(3)
+        with pytest.raises(EventsMissed, match="restored"):
+            run(changed.follow(ahead).next(wait=0))
+        assert run(same.follow(current).next(wait=0)) is None
 
 
 def test_the_check_compares_the_order_of_jobs(mistake: Mistake) -> None:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any, Final, Generic, NamedTuple, Self, overload
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 
 from twisted_kv.client.calls.leases import Seconds
@@ -46,7 +47,8 @@ class EventPosition(NamedTuple):
 
     Attributes:
         revision: the revision at which the event was stored, or 0 if it is unknown. It shows whether a number has been
-            used again, which happens after a topic was deleted or restored.
+            used again, which happens after a topic was deleted or restored. It is never below the revision that
+            created the topic's head, so a newer head shows the same after the event has expired.
     """
 
     number: int
@@ -116,15 +118,18 @@ class StoredEvents:
         """
         own = Step(READ_STEP, event_key(self.head, after.number), lacks_values=True)
         following = Step(READ_STEP, event_key(self.head, after.number + 1), end=self._end, keys_max=count)
-        head, previous, (_, found) = await self._read(timeout, own, following)
-        revision = after.revision if previous is None else Entry(*previous).created
+        head, created, previous, (_, found) = await self._read(timeout, own, following)
+        revision = max(created, after.revision if previous is None else Entry(*previous).created)
+        if not after.revision and after.number > head.last:
+            cause = "the number is wrong, or the topic was deleted or restored"
+            raise EventsMissed(f"the topic {self.name!r} has no event {after.number}: {cause}")
         if after.revision not in (0, revision) or after.number > head.last:
             raise EventsMissed(f"the topic {self.name!r} was deleted or restored after event {after.number} was read")
         entries = []
         for number, stored in zip(range(after.number + 1, head.last + 1), found, strict=False):
             if number_in((entry := Entry(*stored)).key) != number:
                 break
-            entries.append(entry)
+            entries.append(entry if entry.created >= created else replace(entry, created=created))
         if not entries and head.last > after.number:
             raise EventsMissed(f"event {after.number + 1} of the topic {self.name!r} has expired or was deleted")
         return EventPosition(after.number, revision), entries
@@ -135,7 +140,7 @@ class StoredEvents:
         After the retention was shortened, older events can outlive newer ones. They no longer count as kept.
         """
         first = Step(READ_STEP, event_key(self.head, 1), end=self._end, keys_max=1, lacks_values=True)
-        head, (_, found) = await self._read(timeout, first)
+        head, _, (_, found) = await self._read(timeout, first)
         end = high = head.last + 1
         low = min(number_in(found[0][0]), end) if found else end
         if await self._are_kept(low, end, timeout):
@@ -147,24 +152,27 @@ class StoredEvents:
 
     async def last_position(self, timeout: float | None) -> EventPosition:
         """Return the position after the newest event."""
-        (head,) = await self._read(timeout)
-        _, last = await self._read(timeout, Step(READ_STEP, event_key(self.head, head.last), lacks_values=True))
-        return EventPosition(head.last, 0 if last is None else Entry(*last).created)
+        head, created = await self._read(timeout)
+        *_, last = await self._read(timeout, Step(READ_STEP, event_key(self.head, head.last), lacks_values=True))
+        return EventPosition(head.last, max(created, 0 if last is None else Entry(*last).created))
 
     async def _are_kept(self, first: int, end: int, timeout: float | None) -> bool:
         if first == end:
             return True
         counted = Step(READ_STEP, event_key(self.head, first), end=event_key(self.head, end), keys_max=0)
-        _, (count, _) = await self._read(timeout, counted)
+        *_, (count, _) = await self._read(timeout, counted)
         return bool(count == end - first)
 
     async def _read(self, timeout: float | None, *steps: Step) -> list[Any]:
-        """Return the head and the results of some steps. Reading the head waits for a commit that publishes."""
+        """Return the head, the revision that created it, and the results of some steps.
+
+        Reading the head waits for a commit that publishes.
+        """
         read = Transaction((), (Step(READ_STEP, self.head), *steps))
         stored, *results = (await self.router.read_steps(self.head, read, timeout)).results
         if (head := parse_head(stored and Entry(*stored).value)) is None:
             raise WrongType(f"the key {quote(self.head)} was overwritten, so it is not the head of a topic")
-        return [head, *results]
+        return [head, Entry(*stored).created if stored else 0, *results]
 
 
 class EventCursor:

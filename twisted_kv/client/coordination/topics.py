@@ -110,4 +110,4 @@ async def topic_names(clerk: KeyCalls, timeout: float | None = None) -> list[str
         if found := TOPIC_KEY.fullmatch(keys[0]):
             names.append(found[1])
         start = f"{TOPICS}{found[1]}}}0" if found else keys[0] + "\0"
-    return names
+    return sorted(names)

@@ -45,6 +45,7 @@ from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, split_partition_name
 from twisted_kv.state_machine.keys.jobs import queue_of
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
+from twisted_kv.state_machine.keys.topics import is_head
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.redis_values.paged_values import has_pages, owner_of_page
@@ -148,8 +149,9 @@ async def restore(
         del there.hashes[key]
     collections = _Collections(there.hashes, keeps_values=mode == "merge")
     jobs = ChangedJobs(() if mode == "replace" else there.hashes)
+    heads: list[str] = []
     done: RestoreCounts = run_read(
-        lambda: _count_keys(pages(), there, ages, collections, jobs, configuration.value_bytes_max, on_checked)
+        lambda: _count_keys(pages(), there, ages, collections, jobs, heads, configuration.value_bytes_max, on_checked)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
@@ -168,7 +170,8 @@ async def restore(
     log = partial(_log_restore, clerk, archive.manifest, selection.prefixes, timeout)
     await log("started", done.needed, done.deleted)
     try:
-        for keys in filter(None, (offers, added)):  # no worker may find a job without its value
+        # No worker may find a job without its value. A new head shows readers that their topic was rolled back.
+        for keys in filter(None, (offers, added, heads if overwrites else [])):
             await clerk.delete_many(keys, timeout=timeout)
     except KVError as error:
         raise type(error)(f"some keys may be deleted: run the same command again to continue ({error.text})") from None
@@ -261,10 +264,14 @@ def _count_keys(
     ages: Ages,
     collections: _Collections,
     jobs: ChangedJobs,
+    heads: list[str],
     value_bytes_max: int,
     on_progress: Callable[[int], None],
 ) -> RestoreCounts:
-    """Read all files to the end, and return the numbers of keys that are equal or differ."""
+    """Read all files to the end, and return the numbers of keys that are equal or differ.
+
+    The heads of the topics that differ are added to ``heads``.
+    """
     found = RestoreCounts()
     for file, page in pages:
         values = page.values
@@ -288,6 +295,8 @@ def _count_keys(
                 found.same += 1
             else:
                 found.kept += 1
+                if is_head(key):
+                    heads.append(key)
         on_progress(found.keys)
     found.others, found.of_queues = len(there.others), sum(key.startswith("queue/{") for key in there.others)
     return found
