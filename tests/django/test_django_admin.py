@@ -146,6 +146,12 @@ def test_retry_and_cancel_change_only_what_was_shown(client, enqueue, queue) -> 
     assert "Retried 1 failed task." in client.post(QUEUES, {"retry": "default/default"}, follow=True).text
 
 
+def test_the_result_of_a_canceled_task_expires_like_any_other(app: str, client, tasks) -> None:
+    result = tasks.echo.enqueue()
+    act(client, "cancel", rows(client), confirmed="1")
+    assert get_clerk().entry(f"{app}/task/{result.id}").ttl <= 86400
+
+
 def test_a_failed_task_outlives_its_result(app: str, client, enqueue, queue) -> None:  # noqa: F811
     result = enqueue(fail)
     message = json.loads(queue.jobs()[0].value)
@@ -203,3 +209,25 @@ def test_an_outage_is_explained(client, monkeypatch) -> None:
     monkeypatch.setattr(JobQueue, "counts", counts)
     page = client.get(QUEUES)
     assert page.status_code == 503 and "no leader" in page.text
+
+
+def test_a_page_does_not_cancel_a_task_whose_job_is_still_on_its_way(client, tasks, monkeypatch) -> None:
+    def put_result_first(jobs, other, value, **options):
+        other(get_clerk())
+        [row] = rows(client)
+        rows(client, q=row["id"])
+        client.get(row["url"])
+        return jobs.put(value, **options), None
+
+    monkeypatch.setattr(JobQueue, "put_beside", put_result_first)
+    work(result := tasks.echo.enqueue())
+    assert (result.status, result.errors) == ("SUCCESSFUL", [])
+
+
+@pytest.mark.parametrize("state", ["", "waiting"])
+def test_a_search_of_large_tasks_continues_on_the_next_page(client, tasks, state: str) -> None:
+    ids = [tasks.echo.enqueue("needle" if number in (0, 49) else "x" * 1_000_000).id for number in range(50)]
+    page = client.get(TASKS, {"q": "needle", "state": state})
+    assert int(re.search(r"Only (\d+) tasks were examined", page.text)[1]) < 50
+    found = [*page.context_data["rows"], *rows(client, page.context_data["next_url"])]
+    assert sorted(row["id"] for row in found) == [ids[0], ids[49]]

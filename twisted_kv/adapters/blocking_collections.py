@@ -236,6 +236,10 @@ class JobQueue(Iterator[Job[V, W]]):
         """Return the job with this ID and its value as stored, or None. For the Django backend."""
         return self._background._call(lambda client: job_lookup.find_job(self._make(client), id))
 
+    def locate(self, state: Any, limit: int) -> list[StoredJob]:
+        """Like ``jobs``, but each job has the key of its value instead of the value. For the Django backend."""
+        return self._background._call(lambda client: job_lookup.locate_jobs(self._make(client), state, limit))
+
     def exchange(self, done: Iterable[Job[V, W]], count: int) -> tuple[list[Job[V, W]], dict[Job[V, W], KVError]]:
         """Finish the jobs in ``done`` and claim up to ``count`` waiting jobs, usually in one request.
 

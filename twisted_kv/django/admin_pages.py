@@ -212,7 +212,7 @@ class TaskAdmin(StoreAdmin):
             rows=rows,
             given=given,
             filters=filters,
-            searched_max=page.is_partial and task_listing.SEARCHED_TASKS_MAX,
+            searched_max=page.examined,
             first_url=position and self.tasks_url(**given),
             next_url=page.next and self.tasks_url(**given, **{"from": page.next}),
         )
@@ -299,9 +299,12 @@ class TaskAdmin(StoreAdmin):
 
     def _change(self, request: Any, action: str, task: ListedTask) -> bool:
         assert task.job is not None
-        queue = our_backends()[task.alias].job_queue(task.queue)
+        backend = our_backends()[task.alias]
+        queue = backend.job_queue(task.queue)
         if is_changed := (queue.retry if action == "retry" else queue.cancel)(task.job.id):
             self.log(request, task.reference, f"{task.name} {task.id}", f"{_PAST_TENSES[action]}.")
+            if action == "cancel":
+                backend.find_record(task.id)  # stores the cancellation, which listing the task does not
         return is_changed
 
 

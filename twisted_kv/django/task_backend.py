@@ -64,7 +64,7 @@ class TaskBackend(BaseTaskBackend):
         return self.announce(record, task)
 
     def _store(self, record: TaskRecord) -> None:
-        """Add a new task's job and its result concurrently. Nobody knows its ID yet, so their order does not matter."""
+        """Add a new task's job and its result concurrently. Only the admin can find the task before both exist."""
         message, key, delay = record.encode(), self.result_key(record.id), as_ttl(record.seconds_until_due())
         stored, ttl = with_spare_room(message), self.result_ttl(record, delay)
         job, result = self.job_queue(record.queue).put_beside(
@@ -101,8 +101,13 @@ class TaskBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(result_id)
         return record.to_result(record.describe_task(self.alias), self.alias)
 
-    def find_record(self, result_id: str) -> TaskRecord | None:
-        """Return a task's record with the status that its job implies, or None if it has no result."""
+    def find_record(self, result_id: str, *, is_enqueued: bool = True) -> TaskRecord | None:
+        """Return a task's record with the status that its job implies, or None if it has no result.
+
+        Args:
+            is_enqueued: whether ``enqueue`` is known to have returned. Otherwise a missing job may still arrive, so
+                its cancellation is not stored.
+        """
         clerk, key = get_clerk(), self.result_key(str(result_id))
         if not RESULT_ID.fullmatch(str(result_id)) or (stored := clerk.get(key, None)) is None:
             return None
@@ -118,7 +123,8 @@ class TaskBackend(BaseTaskBackend):
             if (current := clerk.get(key, None)) != stored:
                 return None if current is None else TaskRecord.decode(current)
             record = record.after_cancel()
-            clerk.transact([Is(key, value=stored)], [Put(key, record.encode(), self.result_ttl(record))])
+            if is_enqueued:
+                clerk.transact([Is(key, value=stored)], [Put(key, record.encode(), self.result_ttl(record))])
         return record
 
     def check(self, **kwargs: Any) -> Iterator[Any]:

@@ -1,4 +1,4 @@
-"""Finds and pages through tasks for the admin. Each page reads a bounded number of keys.
+"""Finds and pages through tasks for the admin. Each page reads a bounded number of keys and bytes.
 
 There are two sources. The queues have every task that is unfinished or failed, even after its result has expired. The
 result keys also have the successful ones, and their IDs sort by the time at which the tasks were enqueued.
@@ -6,15 +6,18 @@ result keys also have the successful ones, and their IDs sort by the time at whi
 
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import batched, starmap
 from typing import Any, Final, NamedTuple
 
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
 from django.tasks.exceptions import InvalidTask
+from msgspec.structs import replace
 
 from twisted_kv.blocking import StoredJob
+from twisted_kv.common.constants import MIB
 from twisted_kv.django.connection import get_clerk
 from twisted_kv.django.task_backend import TaskBackend
 from twisted_kv.django.task_records import TaskCanceled, TaskRecord, class_path, parse_time
@@ -24,6 +27,9 @@ from twisted_kv.state_machine.keys.jobs import queue_of
 PAGE_TASKS: Final = 50
 SEARCHED_TASKS_MAX: Final = 5000
 """One request examines at most this many results or jobs."""
+SEARCHED_BYTES_MAX: Final = 32 * MIB
+READ_JOBS: Final = 17
+"""The values of this many jobs are read together, so that a page and the job after it take three requests."""
 QUEUES_MAX: Final = 200
 CHECK_SECONDS_MAX: Final = 2.0
 """After this time, the remaining results of a page are shown without looking at their jobs."""
@@ -93,12 +99,16 @@ class TaskPage(NamedTuple):
 
     Attributes:
         next: the ``position`` of the next page, if there is one.
-        is_partial: whether the search stopped at SEARCHED_TASKS_MAX.
+        examined: the number of tasks after which a limit stopped the search, or 0 if none did.
     """
 
     tasks: list[ListedTask]
     next: str = ""
-    is_partial: bool = False
+    examined: int = 0
+
+
+type _Examined = tuple[str, int, ListedTask | None]
+"""The position after a stored task, its size, and the task if it belongs on the page."""
 
 
 def our_backends() -> dict[str, TaskBackend]:
@@ -131,59 +141,74 @@ def find_task(reference: str) -> ListedTask | None:
     queue, _, id = rest.partition("/")
     if (backend := our_backends().get(alias)) is None or not 0 < len(id) <= ID_CHARACTERS_MAX:
         return None
-    record = backend.find_record(id)
+    record = backend.find_record(id, is_enqueued=False)
     if record is not None and record.queue != queue:
         return None
     is_ours = record is not None or queue in queue_names(backend)
     job = backend.job_queue(queue).find((record and record.job_id) or id) if is_ours else None
     if record is None and job is not None and (message := _decode(job.value)) is not None:
-        record = backend.find_record(message.id) or message
+        record = backend.find_record(message.id, is_enqueued=False) or message
     return None if record is None and job is None else ListedTask(alias, queue, id, record, job)
 
 
 def list_jobs(backend: TaskBackend, queues: Sequence[str], state: Any, search: str, position: str) -> TaskPage:
-    """Return a page of the tasks whose jobs are in a state. ``position`` is the number of tasks to skip."""
+    """Return a page of the tasks whose jobs are in a state. ``position`` is the number of jobs to skip."""
     skipped = min(int(position), SEARCHED_TASKS_MAX) if position.isdecimal() and len(position) < 10 else 0
-    end = skipped + PAGE_TASKS
-    left = limit = SEARCHED_TASKS_MAX if search else min(end + 1, SEARCHED_TASKS_MAX)
-    found: list[ListedTask] = []
+    limit = SEARCHED_TASKS_MAX if search else min(skipped + PAGE_TASKS + 1, SEARCHED_TASKS_MAX)
+    located: list[tuple[str, StoredJob]] = []
     for queue in queues:
-        jobs = backend.job_queue(queue).jobs(state, limit=left) if left else []
-        left -= len(jobs)
-        listed = (ListedTask(backend.alias, queue, job.id, _decode(job.value), job) for job in jobs)
-        found += [task for task in listed if task.matches(search)]
-    has_next = len(found) > end
-    return TaskPage(found[skipped:end], str(end) * has_next, not (has_next or left) and limit == SEARCHED_TASKS_MAX)
+        if left := limit - len(located):
+            located += [(queue, job) for job in backend.job_queue(queue).locate(state, left)]
+
+    def examine() -> Iterator[_Examined]:
+        for some in batched(enumerate(located[skipped:], skipped + 1), READ_JOBS, strict=False):
+            values = get_clerk().get_many([job.value for _, (_, job) in some])
+            for number, (queue, job) in some:
+                value = values.get(job.value)  # the job may have ended since
+                task = ListedTask(backend.alias, queue, job.id, _decode(value or ""), replace(job, value=value))
+                yield str(number), len(value or ""), task if value is not None and task.matches(search) else None
+
+    page = _fill_page(examine())
+    return page if page.next or len(located) < SEARCHED_TASKS_MAX else page._replace(examined=SEARCHED_TASKS_MAX)
 
 
 def list_results(backend: TaskBackend, queue: str, only_successful: bool, search: str, position: str) -> TaskPage:
     """Return a page of the tasks that have results, newest first. ``position`` is the last ID that was examined."""
-    if (exact := backend.find_record(search)) is not None:
-        results: Iterator[tuple[str, Any]] = iter([(exact.id, exact.encode())])
-    else:
-        results = _results_before(backend, position)
-    found: list[ListedTask] = []
-    for count, (id, stored) in enumerate(results):
-        if len(found) == PAGE_TASKS or count == SEARCHED_TASKS_MAX:
-            return TaskPage(_checked(found), position, len(found) < PAGE_TASKS)
-        position = id
+
+    def examine(id: str, stored: Any) -> _Examined:
         if "/" in id or (record := _decode(stored)) is None:  # another backend's
-            continue
+            return id, len(stored), None
         task = ListedTask(backend.alias, record.queue, id, record)
-        if queue in ("", record.queue) and (task.state == "successful" or not only_successful) and task.matches(search):
+        is_selected = queue in ("", record.queue) and (task.state == "successful" or not only_successful)
+        return id, len(stored), task if is_selected and task.matches(search) else None
+
+    exact = backend.find_record(search, is_enqueued=False)
+    results = _results_before(backend, position) if exact is None else [(exact.id, exact.encode())]
+    page = _fill_page(starmap(examine, results))
+    return page._replace(tasks=_checked(page.tasks))
+
+
+def _fill_page(candidates: Iterable[_Examined]) -> TaskPage:
+    found: list[ListedTask] = []
+    position, total_bytes = "", 0
+    for count, (after, size, task) in enumerate(candidates):
+        if len(found) == PAGE_TASKS:
+            return TaskPage(found, position)
+        if count == SEARCHED_TASKS_MAX or total_bytes >= SEARCHED_BYTES_MAX:
+            return TaskPage(found, position, count)
+        position, total_bytes = after, total_bytes + size
+        if task is not None:
             found.append(task)
-    return TaskPage(_checked(found))
+    return TaskPage(found)
 
 
 def _results_before(backend: TaskBackend, position: str) -> Iterator[tuple[str, Any]]:
-    prefix, limit = backend.result_key("") + "/", PAGE_TASKS + 1
-    while True:
-        page = [*get_clerk().items(prefix, end=prefix + position if position else None, reverse=True, limit=limit)]
-        for key, stored in page:
+    prefix = backend.result_key("") + "/"
+    for limit in (PAGE_TASKS + 1, SEARCHED_TASKS_MAX):  # the first read is enough unless some tasks are left out
+        for key, stored in get_clerk().items(
+            prefix, end=prefix + position if position else None, reverse=True, limit=limit
+        ):
             yield (position := key.removeprefix(prefix)), stored
-        if len(page) < limit:
-            return
-        limit = 10 * PAGE_TASKS
 
 
 def _checked(tasks: list[ListedTask]) -> list[ListedTask]:

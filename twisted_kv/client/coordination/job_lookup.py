@@ -1,4 +1,4 @@
-"""Finds one job of a queue by its ID, in the places where ``cancel`` looks for it (stored_jobs)."""
+"""Finds jobs without reading the values of others. One job is looked for where ``cancel`` does (stored_jobs)."""
 
 from typing import Final
 
@@ -6,12 +6,17 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.coordination.job_queue import JobQueue
-from twisted_kv.client.coordination.stored_jobs import StoredJob, StoredJobs, failed_keys
+from twisted_kv.client.coordination.stored_jobs import JobState, StoredJob, StoredJobs, failed_keys
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.keys.job_names import GENERATED_ID, id_of
 
 OVERDUE_JOBS_MAX: Final = 2000
 """A job's ID key expires a day after the job is due. At most this many such jobs of a partition are searched."""
+
+
+def locate_jobs(queue: JobQueue, state: JobState, limit: int) -> Deferred[list[StoredJob]]:
+    """Like ``JobQueue.jobs``, but each job has the key of its value instead of the value."""
+    return ensureDeferred(queue._stored(None).jobs(state, limit, lacks_values=True))
 
 
 def find_job(queue: JobQueue, id: str) -> Deferred[StoredJob | None]:

@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, astuple
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import ensureDeferred, succeed
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.lock_blocks import Fences
@@ -194,10 +194,13 @@ class StoredJobs:
         found = await self._read([_first_keys(*range_by_time(self._prefix, each), 1) for each in PRIORITIES])
         return [Entry(*first[0]).key for _, first in found if first]
 
-    async def collect(self, state: str, found: dict[str, StoredJob], count: int) -> None:
-        """Add jobs in the given state to ``found``, by name, until it contains ``count`` jobs."""
+    async def collect(self, state: str, found: dict[str, StoredJob], count: int, lacks_values: bool = False) -> None:
+        """Add jobs in the given state to ``found``, by name, until it contains ``count`` jobs.
+
+        With ``lacks_values``, each job has the key of its value instead of the value.
+        """
         for kind in _KINDS_OF_STATES[state]:
-            await self._collect(state, kind, found, count)
+            await self._collect(state, kind, found, count, lacks_values)
 
     async def cancel(self, id: str) -> bool:
         """Remove a job unless it is running. Return whether it was removed."""
@@ -296,7 +299,9 @@ class StoredJobs:
         done = await self._execute(removal)
         return done.succeeded and (any(done.results[:2]) or None)
 
-    async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
+    async def _collect(
+        self, state: str, kind: str, found: dict[str, StoredJob], count: int, lacks_values: bool
+    ) -> None:
         """Scan the queue's keys of one kind, and add the jobs that are in ``state`` to ``found``.
 
         Stop when ``found`` contains ``count`` jobs.
@@ -309,7 +314,8 @@ class StoredJobs:
             jobs = self._failed_jobs(entries) if state == "failed" else await self._present_jobs(entries)
             chosen = [name for name, job in jobs.items() if job.state == state][: count - len(found)]
             keys = {f"{self._prefix}{'failed-' if state == 'failed' else ''}value/{name}": name for name in chosen}
-            values = await for_each_key(keys, lambda key: self._clerk.get(key, None, timeout=self._timeout))
+            read = succeed if lacks_values else partial(self._clerk.get, default=None, timeout=self._timeout)
+            values: dict[str, Any] = await for_each_key(keys, read)
             for key, name in keys.items():
                 if values[key] is not None:
                     found[name] = msgspec.structs.replace(jobs[name], value=values[key])

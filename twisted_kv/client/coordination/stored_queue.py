@@ -99,7 +99,7 @@ class StoredQueue:
         layout = await self._layout(left())
         return await self._in_all(layout, StoredJobs.counts, left())
 
-    async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
+    async def jobs(self, state: str | None, limit: int | None, lacks_values: bool = False) -> list[StoredJob]:
         """Return up to ``limit`` jobs in the given state. If ``state`` is None, list the states one after another."""
         if state is not None and state not in JOB_STATES:
             raise BadRequest(f"{state!r} is not a state of jobs: use {', '.join(JOB_STATES)}")
@@ -111,7 +111,7 @@ class StoredQueue:
                 # Stopping at the count avoids scanning all delayed jobs, whose keys are among the running ones.
                 wanted = len(found) + getattr(counted, each)
                 jobs = self._partition(partition, self._timeout)
-                await jobs.collect(each, found, wanted if limit is None else min(wanted, limit))
+                await jobs.collect(each, found, wanted if limit is None else min(wanted, limit), lacks_values)
         return [*found.values()]
 
     async def cancel(self, id: str) -> bool:
