@@ -262,6 +262,33 @@ def test_the_largest_task_that_is_accepted_can_be_relayed(echo, queue, relay) ->
     assert relay.sweep() == {} and queue.count() == 1
 
 
+@pytest.mark.slow
+def test_a_task_above_a_lower_value_limit_is_rejected_by_enqueue(echo, relay, real_servers, change_settings) -> None:
+    node = real_servers.start_node("--value-bytes-max", "10000")
+    change_settings(TWISTED_KV={"CONTROLLERS": node, "TEST_STORE": False, "TIMEOUT": 120})
+    with pytest.raises(ValueTooLarge, match="limit is 9488"):
+        echo.enqueue("x" * 9500)
+    assert echo.enqueue("x" * 9000).status == "READY" and not relay.rows.exists()
+
+
+def test_a_site_with_another_database_keeps_our_receipts(echo, queue, relay, tmp_path, monkeypatch) -> None:
+    def fail_to_delete(execute, sql, *rest):
+        if sql.startswith("DELETE"):
+            raise OperationalError("the connection was lost")
+        return execute(sql, *rest)
+
+    with connections["outbox"].execute_wrapper(fail_to_delete):
+        echo.enqueue("once")
+    queue.clear()  # as if the task had run, and its job's ID had expired
+    other = connections.settings["default"] | {"NAME": str(tmp_path / "other")}
+    monkeypatch.setitem(connections.settings, "other", other)
+    call_command("migrate", database="other", verbosity=0)
+    type(relay)(task_backends["default"], "other").delete_receipts()
+    connections["other"].close()
+    del connections["other"]
+    assert relay.sweep() == {} and queued(queue) == []
+
+
 def test_a_database_error_after_the_commit_does_not_fail_the_request(echo, queue, relay) -> None:
     def fail_to_delete(execute, sql, *rest):
         if sql.startswith("DELETE"):

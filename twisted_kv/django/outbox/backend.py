@@ -15,17 +15,18 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 
-from twisted_kv.blocking import Closed, KVError, ValueTooLarge
+from twisted_kv.blocking import Clerk, Closed, KVError, ValueTooLarge
 from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.django.apps import errors_from
-from twisted_kv.django.connection import log
+from twisted_kv.django.connection import get_clerk, log
 from twisted_kv.django.outbox.apps import OutboxConfig
 from twisted_kv.django.task_backend import RESULT_ID, TaskBackend
 from twisted_kv.django.task_records import SPARE_CHARACTERS, TaskRecord
 lazy from twisted_kv.django.outbox.relay import PAGE_TASKS, OutboxRelay
 
 UNSENT_MAX: Final = 100_000
-MESSAGE_BYTES_MAX: Final = VALUE_BYTES_DEFAULT - SPARE_CHARACTERS
+_VALUE_LIMITS: Final[WeakKeyDictionary[Clerk, int]] = WeakKeyDictionary()
+"""The value size limit of each Clerk's cluster, which never changes."""
 
 
 @dataclass
@@ -62,8 +63,8 @@ class OutboxBackend(TaskBackend):
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         with self.new_message(task, args, kwargs) as record:
-            if len(message := record.encode()) > MESSAGE_BYTES_MAX:
-                raise ValueTooLarge(f"the task has {len(message)} bytes, but the limit is {MESSAGE_BYTES_MAX}")
+            if len(message := record.encode()) > (limit := self._value_limit() - SPARE_CHARACTERS):
+                raise ValueTooLarge(f"the task has {len(message)} bytes, but the limit is {limit}")
             self._relay().rows.create(task_id=record.id, backend=self.alias, queue=record.queue, message=message)
             connection = connections[self._database]
             if connection.in_atomic_block or connection.get_autocommit():  # manual commits have no hook
@@ -72,11 +73,11 @@ class OutboxBackend(TaskBackend):
                 connection.on_commit(partial(self._send, unsent))
         return self.announce(record, task)
 
-    def find_record(self, result_id: str) -> TaskRecord | None:
+    def find_record(self, result_id: str, *, is_enqueued: bool = True) -> TaskRecord | None:
         # A task moves from the table to the store, so it cannot be missed in this order.
         if RESULT_ID.fullmatch(str(result_id)) and (row := self._relay().rows.filter(task_id=result_id).first()):
             return TaskRecord.decode(row.message)
-        return super().find_record(result_id)
+        return super().find_record(result_id, is_enqueued=is_enqueued)
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
         yield from super().check(**kwargs)
@@ -109,6 +110,15 @@ class OutboxBackend(TaskBackend):
         self._check_table()
         return OutboxRelay(self, self._database, timeout)
 
+    def _value_limit(self) -> int:
+        """Return the default value size limit, or the cluster's if that is lower and the store has ever responded."""
+        if (clerk := get_clerk()) not in _VALUE_LIMITS and time.monotonic() >= self._times.paused_until:
+            try:
+                _VALUE_LIMITS[clerk] = clerk.configuration(timeout=self._times.commit_timeout).value_bytes_max
+            except KVError as error:
+                self._pause(error)
+        return min(_VALUE_LIMITS.get(clerk, VALUE_BYTES_DEFAULT), VALUE_BYTES_DEFAULT)
+
     def _check_table(self) -> None:
         if not apps.is_installed(OutboxConfig.name):
             raise ImproperlyConfigured(f"Add {OutboxConfig.name!r} to INSTALLED_APPS, and run migrate.")
@@ -130,9 +140,12 @@ class OutboxBackend(TaskBackend):
                     for error in relay.send(queue, page).values():
                         raise error
         except Exception as error:
-            self._times.paused_until = time.monotonic() + self._times.pause_seconds
-            is_expected = isinstance(error, KVError | Error)
-            log.warning("Tasks stay in the outbox until a worker relays them: %s", error, exc_info=not is_expected)
+            self._pause(error)
+
+    def _pause(self, error: Exception) -> None:
+        self._times.paused_until = time.monotonic() + self._times.pause_seconds
+        is_expected = isinstance(error, KVError | Error)
+        log.warning("Tasks stay in the outbox until a worker relays them: %s", error, exc_info=not is_expected)
 
 
 def _log_errors(errors: Mapping[str, str]) -> None:

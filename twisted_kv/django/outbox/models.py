@@ -1,4 +1,4 @@
-"""The outbox table."""
+"""The outbox's tables."""
 
 from django.db import models
 
@@ -17,6 +17,18 @@ class OutboxTask(models.Model):
     backend = models.CharField(max_length=255)
     queue = models.CharField(max_length=255)
     message = models.TextField()
+
+    class Meta:
+        """The table has no admin page, so it needs no permissions."""
+
+        default_permissions = ()
+
+
+class OutboxOwner(models.Model):
+    """The random name of this database's outbox, in a single row. It tells our receipts from other databases'."""
+
+    id = models.SmallIntegerField(primary_key=True)
+    name = models.CharField(max_length=16)
 
     class Meta:
         """The table has no admin page, so it needs no permissions."""

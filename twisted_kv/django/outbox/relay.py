@@ -11,10 +11,14 @@ A relay takes these steps for the tasks of one queue:
 A receipt never expires, so it covers a relay that dies before step 4, however late the next one comes. It is deleted
 only after its row is gone and the fence has then been changed. A relay that read the row and stalled therefore finds
 either the receipt or a changed fence. Both keys have the queue's tag, so they add no shard to the transaction.
+
+Sites with separate databases can share a queue. A receipt's value therefore names the database that had the row.
 """
 
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cached_property
 from itertools import batched
 from typing import Any, Final
 
@@ -22,7 +26,7 @@ from django.tasks.exceptions import InvalidTask
 
 from twisted_kv.blocking import BadRequest, Conflict, Get, GroupFull, Is, KVError, Put, Unavailable
 from twisted_kv.django.connection import get_clerk
-from twisted_kv.django.outbox.models import OutboxTask
+from twisted_kv.django.outbox.models import OutboxOwner, OutboxTask
 from twisted_kv.django.task_backend import TaskBackend
 from twisted_kv.django.task_records import TaskRecord
 
@@ -45,6 +49,11 @@ class OutboxRelay:
         self._backend = backend
         self._timeout = timeout
         self._prefix = backend.stored_name("{", "outbox")
+
+    @cached_property
+    def _owner(self) -> str:
+        owners = OutboxOwner.objects.using(self.rows.db)
+        return str(owners.get_or_create(id=1, defaults={"name": secrets.token_hex(8)})[0].name)
 
     def send(self, queue: str, ids: Sequence[str]) -> dict[str, Exception]:
         """Relay the tasks with these IDs, if they are in the table. Return the errors of the rejected ones, by ID.
@@ -84,7 +93,7 @@ class OutboxRelay:
         while messages:
             steps: list[Any] = []
             for receipt, message in messages.items():
-                steps += [Put(receipt, ""), *self._backend.steps_to_store(TaskRecord.decode(message))]
+                steps += [Put(receipt, self._owner), *self._backend.steps_to_store(TaskRecord.decode(message))]
             when = [fence, *[Is(receipt, exists=False) for receipt in messages]]
             if done := get_clerk().transact(when, steps, [*map(Get, messages)], timeout=self._timeout):
                 break
@@ -113,8 +122,8 @@ class OutboxRelay:
     def delete_receipts(self) -> None:
         """Delete the receipts whose rows are gone. The caller must not be in an SQL transaction. Raises KVError."""
         clerk = get_clerk()
-        for page in batched(clerk.keys(self._prefix), PAGE_RECEIPTS, strict=False):
-            receipts = {key.rpartition("/")[2]: key for key in page if not key.endswith("}")}
+        for page in batched(clerk.items(self._prefix), PAGE_RECEIPTS, strict=False):
+            receipts = {key.rpartition("/")[2]: key for key, owner in page if owner == self._owner}
             for ids in batched([*receipts], 5 * PAGE_TASKS, strict=False):
                 for id in self.rows.filter(task_id__in=ids).values_list("task_id", flat=True):
                     del receipts[id]

@@ -1,10 +1,10 @@
-"""Creates the outbox table."""
+"""Creates the outbox's tables."""
 
 from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """The first version of OutboxTask."""
+    """The first version of the models."""
 
     initial = True
 
@@ -17,6 +17,14 @@ class Migration(migrations.Migration):
                 ("backend", models.CharField(max_length=255)),
                 ("queue", models.CharField(max_length=255)),
                 ("message", models.TextField()),
+            ],
+            options={"default_permissions": ()},
+        ),
+        migrations.CreateModel(
+            name="OutboxOwner",
+            fields=[
+                ("id", models.SmallIntegerField(primary_key=True, serialize=False)),
+                ("name", models.CharField(max_length=16)),
             ],
             options={"default_permissions": ()},
         ),
