@@ -13,6 +13,7 @@ from django.core.cache import cache, caches
 from tests.support.real_processes import wait_until
 from twisted_kv import GroupFull, Unavailable
 from twisted_kv.blocking import ControllerClerk
+from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.django import get_clerk
 from twisted_kv.django.cache_outages import outage
 from twisted_kv.django.sessions import SessionStore
@@ -146,6 +147,17 @@ def test_an_entry_signed_with_a_dropped_key_is_missing_for_every_method(change_s
         cache.incr("incr")
 
 
+def test_touch_reads_the_value_once(monkeypatch) -> None:
+    def count_read(router, verb, *args, **kwargs):
+        verbs.append(verb)
+        return begin(router, verb, *args, **kwargs)
+
+    cache.set("k", "value")
+    begin, verbs = KeyRouter.begin, []
+    monkeypatch.setattr(KeyRouter, "begin", count_read)
+    assert cache.touch("k", 1000) and len(verbs) == 2
+
+
 def test_a_lock_holds_in_both_directions_while_a_new_key_is_deployed(change_settings) -> None:
     assert cache.add("old lock", "old")
     change_settings(SECRET_KEY="another one", SECRET_KEY_FALLBACKS=["for tests only", "oldest"])
@@ -187,7 +199,7 @@ def failed_calls(change_settings, monkeypatch):
             calls.append(method)
         raise Unavailable("no leader")
 
-    for name in ("get", "get_many", "put", "put_many", "delete", "delete_many", "transact", "touch", "increment"):
+    for name in ("get", "get_many", "put", "put_many", "delete", "delete_many", "transact", "transaction", "increment"):
         monkeypatch.setattr(clerk, name, partial(fail, getattr(clerk, name)))
     yield calls
     calls.append(None)

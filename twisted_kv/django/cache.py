@@ -16,7 +16,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.core.exceptions import ImproperlyConfigured
 
-from twisted_kv.blocking import BadRequest, Get, GroupFull, Increment, Is, KVError, Put, ValueTooLarge
+from twisted_kv.blocking import BadRequest, Get, GroupFull, Increment, Is, KVError, Put, Tx, ValueTooLarge
 from twisted_kv.django.cache_outages import OUTAGES, outage
 from twisted_kv.django.cache_values import decode_value, encode_value, is_readable
 from twisted_kv.django.connection import SettingsGroup, get_clerk, log, parse_settings, store_settings
@@ -132,9 +132,14 @@ class Cache(BaseCache):
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name, ttl = self._stored_key(key, version), self.get_backend_timeout(timeout)
-        if not is_readable(get_clerk().get(name, None)):
-            return False
-        return get_clerk().delete(name) if ttl == 0 else get_clerk().touch(name, ttl)
+
+        def put_again(tx: Tx) -> bool:
+            if not is_readable(stored := tx.get(name, None)):
+                return False
+            tx.delete(name) if ttl == 0 else tx.put(name, stored, ttl=ttl)
+            return True
+
+        return get_clerk().transaction(put_again)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         return get_clerk().delete(self._stored_key(key, version))
