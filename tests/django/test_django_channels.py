@@ -205,3 +205,27 @@ def test_a_worker_gets_the_message_that_its_canceled_receive_was_taking(make_lay
 
     monkeypatch.setattr(ConsumedEvent, "finish", finish_late)
     run(work())
+
+
+def test_a_consumer_is_closed_when_it_is_replaced_and_with_the_layer(make_layer, monkeypatch):
+    from twisted_kv.asyncio import Consumer, Unavailable
+
+    layer, take, close, used, closed = make_layer(), Consumer.next, Consumer.close, [], []
+
+    async def fail_once(consumer):
+        used.append(consumer)
+        if len(used) == 1:
+            raise Unavailable("no leader")
+        return await take(consumer)
+
+    async def work():
+        for number in range(2):
+            await layer.send("shared", {"n": number})
+        assert sorted(await asyncio.gather(*[numbers(layer, "shared", 1) for _ in range(2)])) == [[0], [1]]
+        assert closed == used[:1] and len({*used}) == 2
+        await layer.close()
+        assert {*closed} == {*used}
+
+    monkeypatch.setattr(Consumer, "next", fail_once)
+    monkeypatch.setattr(Consumer, "close", lambda consumer: (closed.append(consumer), close(consumer)))
+    run(work())

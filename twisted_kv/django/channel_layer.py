@@ -53,11 +53,18 @@ class _Receiver:
     def __init__(self, expiry: float) -> None:
         self.pid = os.getpid()
         self.name = secrets.token_hex(8)
-        self.loop = _background_loop(self.pid)
         self.mailboxes = Mailboxes(expiry)
         self.starting = asyncio.Lock()
         self.reading: asyncio.Task[None] | None = None
-        self.consumers: dict[str, tuple[asyncio.Lock, Consumer[bytes]]] = {}
+        self.fetching: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self.consumers: dict[str, Consumer[bytes]] = {}
+
+    async def stop(self) -> None:
+        """Stop reading the inbox and the shared channels."""
+        if self.reading is not None:
+            self.reading.cancel()
+        while self.consumers:
+            self.consumers.popitem()[1].close()
 
 
 class ChannelLayer(BaseChannelLayer):
@@ -140,8 +147,7 @@ class ChannelLayer(BaseChannelLayer):
     async def close(self) -> None:
         """Stop receiving messages for this process's channels."""
         process, self._own = self._process, _Receiver(self.expiry)
-        if process.reading is not None:
-            process.loop.call_soon_threadsafe(process.reading.cancel)
+        await _in_background(process.stop())
 
     def _members_of(self, group: str) -> str:
         self.require_valid_group_name(group)
@@ -212,16 +218,15 @@ class ChannelLayer(BaseChannelLayer):
 
     async def _fetch(self, process: _Receiver, channel: str) -> None:
         """Move the next message of a shared channel to its mailbox, unless another call has done that."""
-        if channel not in process.consumers:
-            process.consumers[channel] = asyncio.Lock(), self._topic(f"shared/{channel}").consumer(_CONSUMER)
-        lock, consumer = process.consumers[channel]
 
         async def take(event: ConsumedEvent[bytes]) -> None:
             with suppress(KVError):  # the message is then delivered again, or another worker has it
                 await event.finish()
                 process.mailboxes.add([channel], event.value)
 
-        async with lock:
+        async with process.fetching[channel]:
+            if (consumer := process.consumers.get(channel)) is None:
+                consumer = process.consumers[channel] = self._topic(f"shared/{channel}").consumer(_CONSUMER)
             try:
                 try:
                     if not process.mailboxes.has(channel):
@@ -236,7 +241,8 @@ class ChannelLayer(BaseChannelLayer):
                 raise
             except KVError as error:
                 log.warning("The channel layer cannot read the channel %r, and will retry: %s", channel, error)
-                process.consumers.pop(channel, None)
+                process.consumers.pop(channel, None)  # its Clerk may have been replaced
+                consumer.close()
                 await asyncio.sleep(RETRY_SECONDS)
 
 
