@@ -88,7 +88,7 @@ class TaskRun:
             self._leave_to_others(error)
             return
         self._options = self._options.of_task(task)
-        # A worker that dies takes all its tasks with it. Those that this has happened to again run one at a time, so
+        # A worker that dies takes all its tasks with it. After the second time, such tasks run one at a time, so
         # that only the guilty one uses up its deliveries.
         if self._job.attempt <= 2 or self._result.read().status != "RUNNING":
             self._attempt(is_suspect=False)

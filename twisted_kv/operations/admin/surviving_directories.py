@@ -124,7 +124,7 @@ class _SurvivingGroup:
 
 
 def find_members(paths: Iterable[str]) -> list[str]:
-    """Return the members' directories among these paths, and directly below those that belong to hosts or nodes.
+    """Return the members' directories among these paths, and directly below any path of a host or node.
 
     A host's ``.kept`` directories have diverged from their groups, so they are used only if they are named.
     """
