@@ -44,6 +44,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "once": lambda clerk: clerk.once(f"o{next(NUMBERS)}", 100),
     "leader": lambda clerk: clerk.leader("e"),
     "queue": lambda clerk: clerk.queue("q").put("job"),
+    "topic": lambda clerk: clerk.topic("t").publish("event"),
     "typed": lambda clerk: clerk.typed(int),
     "scan": lambda clerk: clerk.scan(0, None, 100),
     "configuration": lambda clerk: clerk.configuration(),
@@ -61,6 +62,7 @@ USED_WITH_DEFERREDS = {
     "election": {"lease"},
     "once": {"lease", "transact"},
     "queue": {"transact"},
+    "topic": {"transact"},
 }
 """Call → the other methods that it uses. The Clerks for asyncio and threads use none."""
 

@@ -90,7 +90,7 @@ def test_invalid_parts(when: Any, then: Any, error: type[Exception]) -> None:
         ),
         (
             ([], [Delete("a"), None], []),
-            "then[1]: a step must be a Put, Append, Delete, Increment, Get or Enqueue, not NoneType",
+            "then[1]: a step must be a Put, Append, Delete, Increment, Get, Enqueue or Publish, not NoneType",
         ),
         (([], [Put("a", "1", ttl=-1)], []), "a time to live must be above 0 and at most 100 years"),
     ],

@@ -54,6 +54,14 @@ class Caller:
         return self.clerk.queue(self.name, ttl=TTL)
 
     @cached_property
+    def topic(self) -> Any:
+        return self.clerk.topic(self.name)
+
+    @cached_property
+    def consumer(self) -> Any:
+        return self.topic.consumer("reader", ttl=TTL)
+
+    @cached_property
     def typed(self) -> Any:
         return self.clerk.typed(int)
 
@@ -143,6 +151,19 @@ async def failed_job(c: Caller) -> None:
 async def idle_worker(c: Caller) -> None:
     c.other.queue(c.name).next().addErrback(lambda failure: failure.trap(KVError))
     await c.cluster.sleep(SHORT)
+
+
+def waiting_event(c: Caller) -> Any:
+    return c.other.topic(c.name).publish("news")
+
+
+async def own_event(c: Caller) -> Any:
+    await waiting_event(c)
+    return await c.consumer.next()
+
+
+async def finished_event(c: Caller) -> None:
+    await (await own_event(c)).finish()
 
 
 def own_quota(c: Caller) -> Any:
@@ -235,6 +256,16 @@ ROWS = {
     ),
     "Clerk.transaction": Row(in_transaction(conflict_once)),
     "Clerk.update": Row(lambda c, t: c.clerk.update(c.key, lambda _: "1", timeout=t)),
+    "ConsumedEvent.__aexit__": Row(lambda c: c.it.__aexit__(ValueError, ValueError(), None), own_event),
+    "ConsumedEvent.finish": Row(lambda c: c.it.finish(), own_event, after_lease),
+    "ConsumedEvent.give_back": Row(lambda c: c.it.give_back(), own_event),
+    "ConsumedEvent.give_back delay": Row(lambda c: c.it.give_back(delay=1), own_event),
+    "Consumer.delete": Row(lambda c, t: c.consumer.delete(timeout=t), finished_event),
+    "Consumer.next": Row(lambda c: c.consumer.next(wait=0), waiting_event, each_request),
+    "Consumer.next empty": Row(lambda c: c.consumer.next(wait=WAIT), finished_event, after_wait),
+    "Consumer.seek": Row(lambda c, t: c.consumer.seek(timeout=t), waiting_event),
+    "Consumer.seek number": Row(lambda c, t: c.consumer.seek(1, timeout=t), waiting_event),
+    "Consumer.skip_missed": Row(lambda c, t: c.consumer.skip_missed(timeout=t), finished_event),
     "ControllerClerk.audit": Row(lambda c, t: c.admin.audit(timeout=t)),
     "ControllerClerk.close": Row(lambda c: c.admin.close()),
     "ControllerClerk.join": Row(lambda c, t: c.admin.join({GID: c.endpoints}, timeout=t)),
@@ -300,17 +331,25 @@ ROWS = {
     "Once.finish": Row(lambda c: c.it.finish(), own_once, after_lease),
     "Once.holders": Row(lambda c, t: c.clerk.once(c.name, 100, timeout=t).holders()),
     "Once.release": Row(lambda c: c.it.release(), own_once),
+    "Topic.delete": Row(lambda c, t: c.topic.delete(timeout=t), waiting_event, each_request),
+    "Topic.info": Row(lambda c, t: c.topic.info(timeout=t), finished_event, each_request),
+    "Topic.position": Row(lambda c, t: c.topic.position(timeout=t), waiting_event),
+    "Topic.publish": Row(lambda c, t: c.topic.publish("news", timeout=t)),
+    "TopicReader.next": Row(lambda c: c.topic.follow().next(wait=0), waiting_event, each_request),
+    "TopicReader.next empty": Row(lambda c: c.topic.follow().next(wait=WAIT), limit=after_wait),
     "Tx.append": Row(in_transaction(lambda c, tx: tx.append(c.key, "1"))),
     "Tx.count": Row(in_transaction(lambda c, tx: tx.count(c.tag))),
     "Tx.delete": Row(in_transaction(lambda c, tx: tx.delete(c.key))),
     "Tx.enqueue": Row(in_transaction(lambda c, tx: tx.enqueue(c.name, "work", id="job"))),
     "Tx.exists": Row(in_transaction(lambda c, tx: tx.exists(c.key))),
     "Tx.finish": Row(in_transaction(lambda c, tx: tx.finish(c.it)), own_job),
+    "Tx.finish event": Row(in_transaction(lambda c, tx: tx.finish(c.it)), own_event),
     "Tx.get": Row(in_transaction(lambda c, tx: tx.get(c.key))),
     "Tx.get_many": Row(in_transaction(lambda c, tx: tx.get_many(c.values))),
     "Tx.increment": Row(in_transaction(lambda c, tx: tx.increment(c.key, ttl=TTL))),
     "Tx.items": Row(in_transaction(lambda c, tx: read_all(tx.items(c.tag))), tagged_keys),
     "Tx.keys": Row(in_transaction(lambda c, tx: read_all(tx.keys(c.tag))), tagged_keys),
+    "Tx.publish": Row(in_transaction(lambda c, tx: tx.publish(c.name, "news"))),
     "Tx.put": Row(in_transaction(lambda c, tx: tx.put(c.key, "1"))),
     "Tx.require": Row(in_transaction(lambda c, tx: tx.require(c.it)), own_lock),
     "TypedClerk.enqueue_in": Row(in_transaction(lambda c, tx: c.typed.enqueue_in(tx, c.name, 1))),
@@ -319,6 +358,7 @@ ROWS = {
     "TypedClerk.get_in": Row(in_transaction(lambda c, tx: c.typed.get_in(tx, c.key))),
     "TypedClerk.get_many": Row(lambda c, t: c.typed.get_many(c.values, timeout=t), stored_keys, each_request),
     "TypedClerk.items": Row(lambda c, t: read_all(c.typed.items(c.prefix, timeout=t)), stored_keys, each_request),
+    "TypedClerk.publish_in": Row(in_transaction(lambda c, tx: c.typed.publish_in(tx, c.name, 1))),
     "TypedClerk.put": Row(lambda c, t: c.typed.put(c.key, 1, timeout=t)),
     "TypedClerk.put_in": Row(in_transaction(lambda c, tx: c.typed.put_in(tx, c.key, 1))),
     "TypedClerk.put_many": Row(
@@ -329,7 +369,9 @@ ROWS = {
 
 NO_ROW = {
     "waits for no server": {
-        "Clerk": "caller cluster is_closed live_dict lock once queue timeout typed watch",
+        "Clerk": "caller cluster is_closed live_dict lock once queue timeout topic typed watch",
+        "ConsumedEvent": "__aenter__ value",
+        "Consumer": "__aenter__ __aexit__ close",
         "ControllerClerk": "controllers timeout",
         "Job": "__aenter__ is_lost",
         "KeyWatch": "__aexit__ close is_closed position",
@@ -337,18 +379,24 @@ NO_ROW = {
         "LiveDict": "__aexit__ close copy get is_closed is_current items keys read values",
         "Lock": "is_lost seconds_left",
         "Once": "is_lost seconds_left",
-        "TypedClerk": "decode encode live_dict queue",
+        "Topic": "consumer follow",
+        "TopicReader": "__aenter__ __aexit__ close",
+        "TypedClerk": "decode encode live_dict queue topic",
     },
     "is documented to wait without a limit": {
+        "Consumer": "__anext__",
         "Job": "lost",
         "JobQueue": "__anext__",
         "KeyWatch": "__aenter__ __anext__ started",
         "Lease": "lost",
         "Lock": "lost",
         "Once": "lost",
+        "TopicReader": "__anext__",
     },
     "is internal to the package": {
         "Clerk": "router watch_requests",
+        "ConsumedEvent": "leave_block",
+        "Consumer": "fence restart return_unused",
         "Job": "job_fence key_of leave_block return_unused",
         "KeyWatch": "give_back is_drained is_following limit page partial_revisions revision_of wait_until_started",
         "Lease": "begin_by begin_with close end forget give_back include revoke_quietly wrapped",
@@ -356,6 +404,8 @@ NO_ROW = {
         "Once": "enter_block leave_block",
         "JobQueue": "with_codec",
         "LiveDict": "present_values with_codec",
+        "Topic": "with_codec",
+        "TopicReader": "return_unused",
         "Tx": "add_step",
     },
 }

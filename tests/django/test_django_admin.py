@@ -3,6 +3,7 @@
 import html
 import io
 import json
+import logging
 import re
 from datetime import timedelta
 from itertools import chain
@@ -164,7 +165,9 @@ def test_a_failed_task_outlives_its_result(app: str, client, enqueue, queue) -> 
     assert "Retried 3 tasks." in act(client, "retry", rows(client, state="failed")).text
 
 
-def test_text_from_tasks_stays_text(client, tasks, enqueue) -> None:  # noqa: F811
+def test_text_from_tasks_stays_text(client, tasks, enqueue, caplog) -> None:  # noqa: F811
+    caplog.set_level(logging.CRITICAL)  # xdist cannot report a captured log that contains a surrogate
+
     def leak(_):
         raise ValueError(text)
 

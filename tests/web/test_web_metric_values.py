@@ -31,6 +31,7 @@ from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, ErrorAnswer, NotLeading, Outcomes
 from twisted_kv.web.all_metrics import METRICS, samples_of
 from twisted_kv.web.server_view import HostView, MemberView, ServerView
+from twisted_kv.web.topic_counts import EventCounts
 
 GROUP = ("group", "100", "1")
 
@@ -226,7 +227,8 @@ def test_hosts_and_placement() -> None:
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
     view = group_view(tmp_path, Replica(), memory_limit=1 << 30, quotas=[{"name": "shop", "memory": 9, "used": 8}])
     queues = Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False)
-    view = replace(view, queues=queues)
+    topics = Mock(read=lambda: {"orders": EventCounts(9, 7, {"mailer": 2})}, has_more=False)
+    view = replace(view, queues=queues, topics=topics)
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     view.member.stats.throttled["shop"] = Throttling(3)
     assert values(view)["throttled_requests_total", *GROUP, "shop"] == 3
@@ -237,6 +239,8 @@ def test_every_metric_has_a_value(tmp_path: Path) -> None:
     jobs = {name[-1]: value for name, value in values(view).items() if name[0] == "queue_jobs"}
     assert jobs == {"waiting": 1, "running": 2, "delayed": 3, "failed": 4}
     assert (values(view)["queue_oldest_job_seconds", *GROUP, "mail"], values(view)["queues_omitted", *GROUP]) == (5, 0)
+    events = [value for name, value in values(view).items() if name[0].startswith("topic_")]
+    assert events == [9, 7, 2] and values(view)["topic_unfinished_events", *GROUP, "orders", "mailer"] == 2
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()
 

@@ -337,7 +337,7 @@ class KeyCalls(ABC):
         otherwise: Sequence[AnyStep | Enqueue],
         timeout: float | None,
     ) -> Transacted:
-        left = partial(self._router.seconds_until, self._router.deadline_after(timeout))
+        left = self._router.countdown(timeout)
         return await transact_with_counters(
             lambda *parts: KeyCalls.transact(self, *parts, timeout=left()), when, then, otherwise
         )

@@ -8,7 +8,6 @@ no conditions, so the bookkeeping of leases, locks and queues is not affected.
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -201,7 +200,7 @@ class Fences:
         A lost lock selects the second branch of a request, so that branch may only read. If ``otherwise`` writes, it is
         sent in another request, on the condition that a part of ``when`` still does not hold.
         """
-        left = partial(self._router.seconds_until, self._router.deadline_after(timeout))
+        left = self._router.countdown(timeout)
         with self.writing():
             if not when or _only_gets(otherwise):
                 return await self._send(when, then, otherwise if when else (), left(), turn)

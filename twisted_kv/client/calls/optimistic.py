@@ -129,7 +129,7 @@ class TransactionWrites:
 
         If it has been redelivered, canceled or cleared, the transaction fails with LeaseLost and changes nothing.
         """
-        if (consumer := getattr(event := getattr(job, "wrapped", job), "consumer", None)) is not None:
+        if (consumer := getattr(event := getattr(job, "wrapped", job), "topic_consumer", None)) is not None:
             self._check_running()
             self._events.setdefault(consumer, []).append(event)
         else:

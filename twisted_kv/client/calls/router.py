@@ -223,6 +223,10 @@ class Router(KeyRouter):
         """Return the timeout for a call that must end by ``deadline``."""
         return max(_SECONDS_LEFT_MIN, deadline - self.clock.seconds())
 
+    def countdown(self, timeout: float | None) -> Callable[[], float]:
+        """Return a function that returns the remaining seconds of a timeout that starts now."""
+        return partial(self.seconds_until, self.deadline_after(timeout))
+
     def read_steps(
         self, key: str, transaction: Transaction, timeout: float | None = None
     ) -> Deferred[TransactionResult]:

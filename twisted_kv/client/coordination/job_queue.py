@@ -355,7 +355,8 @@ class JobQueue(Generic[V, W]):
         """Fire with a list of all jobs, or only those in one ``state``: "waiting", "running", "delayed" or "failed".
 
         Failed jobs are sorted by ID, and the others by priority and then by the time they were first due, within each
-        partition. The list is not a consistent snapshot, so it may omit jobs that change state during the call.
+        partition. Waiting jobs whose delay or lease has ended follow the other waiting jobs. The list is not a
+        consistent snapshot, so it may omit jobs that change state during the call.
 
         Args:
             limit: the maximum number of jobs to return.

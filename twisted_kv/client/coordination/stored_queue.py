@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
@@ -68,7 +67,7 @@ class StoredQueue:
 
     async def count(self) -> int:
         """Return the number of jobs that have not failed. It is 0 only if all partitions were empty together."""
-        router, left = self._clerk._router, self._countdown()
+        router, left = self._clerk._router, self._clerk._router.countdown(self._timeout)
         if self._wanted == self._queue.layout.size == 1:  # an unpartitioned queue needs only one request
             prefix = self._queue.prefix(0)
             steps = counting(range_of_kind(prefix, "value")), Step(READ_STEP, self._queue.layout_key(0))
@@ -90,7 +89,7 @@ class StoredQueue:
         return sum_of_counts(await self._counts_by_partition())
 
     async def _counts_by_partition(self) -> list[JobCounts]:
-        left = self._countdown()
+        left = self._clerk._router.countdown(self._timeout)
         if self._wanted == self._queue.layout.size == 1:  # an unpartitioned queue needs only one request
             with suppress(*_UNREADABLE_LAYOUT):
                 counts, (layout,) = await self._partition(0, left()).counts_and_entries([self._queue.layout_key(0)])
@@ -133,11 +132,6 @@ class StoredQueue:
     async def repair_layout(self) -> None:
         """Give all partitions the highest partition count that any of them has."""
         await self._queue.repair()
-
-    def _countdown(self) -> Callable[[], float]:
-        """Return a function that returns the remaining seconds of a timeout that starts now."""
-        router = self._clerk._router
-        return partial(router.seconds_until, router.deadline_after(self._timeout))
 
     async def _layout(self, timeout: float | None) -> QueueLayout:
         router = self._clerk._router
@@ -183,7 +177,7 @@ class StoredQueue:
         """
         if not self._wanted == self._queue.layout.size == 1:
             return None, succeed(None)
-        left = self._countdown()
+        left = self._clerk._router.countdown(self._timeout)
         reading: Deferred[Any] = ensureDeferred(self._queue.read(2 * left())).addErrback(_ignore_failed_read)
         with self._queue.explaining_denial():
             return await change(self._partition(0, self._timeout)), reading

@@ -79,7 +79,7 @@ class ConsumedEvent(TopicEvent[V]):
     def __init__(self, consumer: Consumer[V], entry: Entry, codec: PlainCodec, attempt: int, holder: str) -> None:
         super().__init__(entry, codec)
         self.attempt = attempt
-        self.consumer = consumer
+        self.topic_consumer = consumer
         self.holder = holder
         self.is_settled = False
 
@@ -89,11 +89,11 @@ class ConsumedEvent(TopicEvent[V]):
         Fails with LeaseLost if the event was given to another process. During an outage, this call is retried for as
         long as the consumer's claim lasts.
         """
-        return unfenced(lambda: ensureDeferred(self.consumer._finish(self)))
+        return unfenced(lambda: ensureDeferred(self.topic_consumer._finish(self)))
 
     def give_back(self, *, delay: Seconds = 0.0) -> Deferred[None]:
         """Deliver the consumer's unfinished events again, to any of its processes, after ``delay`` seconds."""
-        return ensureDeferred(self.consumer._give_back(self, delay, None))
+        return ensureDeferred(self.topic_consumer._give_back(self, delay, None))
 
     def leave_block(self, kind: type[BaseException] | None) -> Deferred[None]:
         """Finish or retry the event when its ``with`` block exits, given the class of the block's exception."""
@@ -102,7 +102,7 @@ class ConsumedEvent(TopicEvent[V]):
         if kind is None:
             return self.finish()
         has_failed = issubclass(kind, Exception) and not issubclass(kind, CancelledError)
-        given = self.consumer._give_back(self, retry_delay(self.attempt) if has_failed else 0.0, RELEASE_SECONDS)
+        given = self.topic_consumer._give_back(self, retry_delay(self.attempt) if has_failed else 0.0, RELEASE_SECONDS)
         return ensureDeferred(given).addErrback(lambda failure: failure.trap(KVError) and None)
 
     async def __aenter__(self) -> Self:
@@ -190,9 +190,9 @@ class Consumer(EventWaits, Generic[V]):
         """Read the stored position before the next event, because finishing one has failed. This is thread-safe."""
         self._stored = None
 
-    def _release(self) -> Deferred[None]:
+    def _release(self, seconds: float = RELEASE_SECONDS) -> Deferred[None]:
         lease, self._lease, self._holder, self._stored = self._lease, None, "", None
-        return succeed(None) if lease is None else lease.end(RELEASE_SECONDS)
+        return succeed(None) if lease is None else lease.end(min(seconds, RELEASE_SECONDS))
 
     async def __anext__(self) -> ConsumedEvent[V]:
         return await self._iterate(self.next())
@@ -361,20 +361,21 @@ class Consumer(EventWaits, Generic[V]):
         was_settled, event.is_settled = event.is_settled, True
         if was_settled or event.holder != self._holder or self._lease is None:
             return
+        left = self._router.countdown(timeout and min(timeout, self._clerk.timeout))
         try:
             if delay:
                 # The claim's key outlasts the lease, and no holder can finish the event meanwhile.
                 attempted = f"{self._finished} {event.attempt}"
                 when = [Is(self._key, value=self._stored or f"{attempted} {event.holder}")]
                 steps = [Put(self._key, f"{attempted} 0"), Put(self._claim_key, "", ttl=delay)]
-                await self._router.transact(when, steps, (), timeout and min(timeout, self._clerk.timeout))
+                await self._router.transact(when, steps, (), left())
         finally:
-            released = self._release()
+            released = self._release(left())
         with suppress(KVError):
             await released
 
     async def _skip_missed(self, timeout: float | None) -> int:
-        left = partial(self._router.seconds_until, self._router.deadline_after(timeout))
+        left = self._router.countdown(timeout)
         self.restart()
         while (entry := await self._clerk.entry(self._key, timeout=left())) is not None:
             first, head = await self._events.bounds(left())
@@ -386,7 +387,7 @@ class Consumer(EventWaits, Generic[V]):
         return 0
 
     async def _seek(self, after: object, timeout: float | None) -> None:
-        deadline = self._router.deadline_after(timeout)
+        left = self._router.countdown(timeout)
         position = parse_position(after)
         if position is None:
             position = EventPosition((await self._events.bounds(timeout))[0] - 1)
@@ -394,7 +395,7 @@ class Consumer(EventWaits, Generic[V]):
             await self._events.page(position, 1, timeout)
         self.restart()
         steps: list[Put | Delete] = [Put(self._key, str(position.number)), Delete(self._claim_key)]
-        await self._clerk.transact((), steps, timeout=self._router.seconds_until(deadline))
+        await self._clerk.transact((), steps, timeout=left())
 
 
 def _is_gone(consumer: ref[Consumer[Any]]) -> bool:

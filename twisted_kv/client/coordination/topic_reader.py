@@ -139,21 +139,23 @@ class StoredEvents:
 
         After the retention was shortened, older events can outlive newer ones. They no longer count as kept.
         """
+        left = self.router.countdown(timeout)
         first = Step(READ_STEP, event_key(self.head, 1), end=self._end, keys_max=1, lacks_values=True)
-        head, _, (_, found) = await self._read(timeout, first)
+        head, _, (_, found) = await self._read(left(), first)
         end = high = head.last + 1
         low = min(number_in(found[0][0]), end) if found else end
-        if await self._are_kept(low, end, timeout):
+        if await self._are_kept(low, end, left()):
             return low, head
         while low < high:
             middle = (low + high) // 2
-            low, high = (low, middle) if await self._are_kept(middle, end, timeout) else (middle + 1, high)
+            low, high = (low, middle) if await self._are_kept(middle, end, left()) else (middle + 1, high)
         return high, head
 
     async def last_position(self, timeout: float | None) -> EventPosition:
         """Return the position after the newest event."""
-        head, created = await self._read(timeout)
-        *_, last = await self._read(timeout, Step(READ_STEP, event_key(self.head, head.last), lacks_values=True))
+        left = self.router.countdown(timeout)
+        head, created = await self._read(left())
+        *_, last = await self._read(left(), Step(READ_STEP, event_key(self.head, head.last), lacks_values=True))
         return EventPosition(head.last, max(created, 0 if last is None else Entry(*last).created))
 
     async def _are_kept(self, first: int, end: int, timeout: float | None) -> bool:
