@@ -87,7 +87,8 @@ def test_calm_undoes_all_faults_and_ends_them(name):
         cluster = FakeCluster(world)
         nemesis = Nemesis(world, cluster, PLANS[name])
         nemesis.start()
-        world.run_for(150 if "outage" in PLANS[name].faults else 30)  # no other fault comes for 10 s after an outage
+        seconds = max(30, 15 * PLANS[name].every_seconds[1])
+        world.run_for(150 if "outage" in PLANS[name].faults else seconds)  # no fault comes for 10 s after an outage
         nemesis.calm()
         assert cluster.is_healthy()
         world.run_for(30)
