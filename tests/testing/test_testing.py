@@ -134,7 +134,7 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
     return {each.name: by_type[each.annotation] for each in needed}
 
 
-COORDINATION = {"watch", "lease", "lock", "semaphore", "election", "once", "queue", "live_dict", "leader"}
+COORDINATION = {"watch", "lease", "lock", "semaphore", "election", "once", "queue", "topic", "live_dict", "leader"}
 
 
 @pytest.mark.slow
