@@ -92,6 +92,7 @@ def handle_pre_vote_request(state: State, role: object, message: PreVoteRequest)
     state.outbox.append(PreVoteAnswer(state.node, message.sender, state.term, message.term, granted))
     if (
         is_behind
+        and state.settings.lets_voters_trail
         and isinstance(role, Follower)
         and state.elapsed >= state.settings.election_ticks
         and may_campaign(state)

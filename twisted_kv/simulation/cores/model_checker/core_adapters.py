@@ -122,7 +122,8 @@ class CoreAdapter(ABC):
 
     def __init__(self, core_class: type[Any] | None = None, append_bytes_max: int = MIB) -> None:
         self._core_class = core_class or self.default_class
-        # Trailing voters only delay messages, which the network of the model does anyway.
+        # Trailing voters only delay messages, which the network of the model does anyway. The election that their
+        # pre-vote starts is the same as one after a timeout, but would not count against the budget.
         self._settings = CoreSettings(
             heartbeat_ticks=1, election_ticks=ELECTION_TICKS, append_bytes_max=append_bytes_max, lets_voters_trail=False
         )
