@@ -151,7 +151,7 @@ def test_no_request_fails_no_task_is_lost_and_no_schedule_fires_twice(tmp_path: 
         assert sorted(order["number"] for order in orders) == [*range(1, len(orders) + 1)]
         shipped = lines_of(tmp_path / "shipped.txt")
         assert {int(number) for number, _ in shipped} == {order["number"] for order in orders}
-        assert {int(pid) for _, pid in shipped} == {worker.pid for worker in workers}
+        assert len({parent for _, parent in shipped}) == len(workers)
         results = clerk.get_many(f"shop/task/{order['task']}" for order in orders)
         assert Counter(json.loads(each)["status"] for each in results.values()) == {"SUCCESSFUL": len(orders)}
         ticks = {tuple(line) for line in lines_of(tmp_path / "ticks.txt")}

@@ -14,7 +14,7 @@ def note(name, *words):
 
 @task
 def ship(order):
-    note("shipped.txt", order, os.getpid())
+    note("shipped.txt", order, os.getppid())  # each worker forks its children from one process
 
 
 @task(queue_name="ticks", takes_context=True)
