@@ -1,6 +1,7 @@
 """Checks group recovery (replica/membership/recovery) from every ordered subset of the disks in a model state.
 
-- The recovered log must contain every committed entry on those disks, including every entry their nodes have applied.
+- The recovered log must contain the committed entries on these disks up to the first one that all of them lack. This
+  includes every entry that their nodes have applied.
 - Recovery from a majority of the voters must be rejected without ``--again``, and must lose no committed entry with it.
 - If recovery crashes after any of its writes and is then repeated, the committed entries on those disks must survive.
 - The recovered consensus core must be able to commit a new command.
@@ -8,7 +9,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import cache
-from itertools import permutations
+from itertools import count, permutations, takewhile
 from typing import NamedTuple, cast
 
 from twisted_kv.consensus.quorum import is_quorum
@@ -95,7 +96,8 @@ class RecoveryChecker:
         is_majority = is_quorum(disks.keys() & voters, voters)
         if _is_refused(survivors) != is_majority:
             return f"recovery refuses exactly a majority: the voters are {sorted(voters)}"
-        needed = {index for disk in disks.values() for index in _committed_on(past, disk)}
+        present = {index for disk in disks.values() for index in _committed_on(past, disk)}
+        needed = {*takewhile(present.__contains__, count(1))}  # an entry after a gap must not be executed
         if lost := needed - _committed_on(past, written[-1].disk):
             return f"recovery keeps committed entries: {node} continues without entry {min(lost)}"
         if is_majority and len(_committed_on(past, written[-1].disk)) < len(past.committed):
