@@ -504,7 +504,8 @@ def test_a_dead_host_is_named_with_its_servers(large: str, console: Any) -> None
     page = ready(console(large))
     page.wait_for_selector('#troubles:has-text("unreachable: host g101, with a server of group 101")')
     assert page.locator("#hosts tbody tr").count() == 101
-    assert page.locator("#hosts .wrong").all_inner_texts() == ["0 of 3"]
+    # Each group runs on one host, so its host is marked as a single point of failure. The controller's is not.
+    assert page.locator("#hosts .wrong").all_inner_texts() == ["3 of 3", "0 of 3", *["3 of 3"] * 97, "2 of 3"]
 
 
 def test_a_large_cluster_stays_usable(large: str, console: Any) -> None:
