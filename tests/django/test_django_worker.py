@@ -61,7 +61,12 @@ def stat_of(pid: int) -> list[str]:
 
 
 def wait_until_dead(*pids: int) -> None:
-    wait_until(lambda: all(stat_of(pid)[0] == "Z" for pid in pids), "the processes have ended")
+    def is_dead(pid: int) -> bool:
+        # The main thread is a zombie before the others have ended, and these keep the process's pipes open.
+        stat = stat_of(pid)
+        return stat[0] == "Z" and stat[17:18] in ([], ["1"], ["0"])
+
+    wait_until(lambda: all(map(is_dead, pids)), "the processes have ended")
 
 
 def errors_of(result) -> list[str]:
