@@ -14,6 +14,7 @@ from tests.support.real_processes import RealServers, run_kv
 from twisted_kv.blocking import Clerk
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.errors import CommandRefused, EventsMissed, Unavailable
+from twisted_kv.operations.admin.key_pages import write_page
 from twisted_kv.operations.admin.restore import restore
 from twisted_kv.operations.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.operations.admin.restore_marks import MARK_PREFIX, delete_marks, find_marks, put_marks
@@ -148,6 +149,26 @@ def test_only_the_readers_of_a_topic_that_was_rolled_back_get_an_error(tmp_path:
         with pytest.raises(EventsMissed, match="restored"):
             run(changed.follow(ahead).next(wait=0))
         assert run(same.follow(current).next(wait=0)) is None
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "replace"])
+def test_an_event_that_is_published_during_a_restore_replaces_no_older_one(tmp_path, monkeypatch, mode) -> None:
+    with small_cluster() as cluster:
+        clerk, run = cluster.clerk(), cluster.run
+        topic = clerk.topic("orders")
+        run(topic.publish("first"))
+        archive = take_backup(cluster, tmp_path / "b")
+        run(topic.publish("lost"))
+        meanwhile = []
+
+        async def publish_and_write(*arguments):
+            meanwhile.append(await topic.publish("meanwhile"))
+            return await write_page(*arguments)
+
+        monkeypatch.setattr("twisted_kv.operations.admin.restore.write_page", publish_and_write)
+        done = run(restore(clerk, run(clerk.configuration()), archive, mode, 5, print, no_preparation))
+        assert (meanwhile, done.written) == ([3], 2)
+        assert (run(topic.follow().next(wait=0)).value, run(topic.publish("next"))) == ("first", 2)
 
 
 def test_the_check_compares_the_order_of_jobs(mistake: Mistake) -> None:

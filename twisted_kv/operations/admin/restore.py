@@ -22,9 +22,12 @@ from operator import call
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.client.calls.key_calls import for_each_key
+from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk, record_restored_cluster, reserve_revisions
 from twisted_kv.client.coordination.stored_queue import StoredQueue
@@ -45,7 +48,7 @@ from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, split_partition_name
 from twisted_kv.state_machine.keys.jobs import queue_of
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
-from twisted_kv.state_machine.keys.topics import is_head
+from twisted_kv.state_machine.keys.topics import TOPICS, is_head
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.redis_values.paged_values import has_pages, owner_of_page
@@ -149,9 +152,8 @@ async def restore(
         del there.hashes[key]
     collections = _Collections(there.hashes, keeps_values=mode == "merge")
     jobs = ChangedJobs(() if mode == "replace" else there.hashes)
-    heads: list[str] = []
     done: RestoreCounts = run_read(
-        lambda: _count_keys(pages(), there, ages, collections, jobs, heads, configuration.value_bytes_max, on_checked)
+        lambda: _count_keys(pages(), there, ages, collections, jobs, configuration.value_bytes_max, on_checked)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
@@ -170,8 +172,8 @@ async def restore(
     log = partial(_log_restore, clerk, archive.manifest, selection.prefixes, timeout)
     await log("started", done.needed, done.deleted)
     try:
-        # No worker may find a job without its value. A new head shows readers that their topic was rolled back.
-        for keys in filter(None, (offers, added, heads if overwrites else [])):
+        # No worker may find a job without its value.
+        for keys in filter(None, (offers, added)):
             await clerk.delete_many(keys, timeout=timeout)
     except KVError as error:
         raise type(error)(f"some keys may be deleted: run the same command again to continue ({error.text})") from None
@@ -264,14 +266,10 @@ def _count_keys(
     ages: Ages,
     collections: _Collections,
     jobs: ChangedJobs,
-    heads: list[str],
     value_bytes_max: int,
     on_progress: Callable[[int], None],
 ) -> RestoreCounts:
-    """Read all files to the end, and return the numbers of keys that are equal or differ.
-
-    The heads of the topics that differ are added to ``heads``.
-    """
+    """Read all files to the end, and return the numbers of keys that are equal or differ."""
     found = RestoreCounts()
     for file, page in pages:
         values = page.values
@@ -295,8 +293,6 @@ def _count_keys(
                 found.same += 1
             else:
                 found.kept += 1
-                if is_head(key):
-                    heads.append(key)
         on_progress(found.keys)
     found.others, found.of_queues = len(there.others), sum(key.startswith("queue/{") for key in there.others)
     return found
@@ -377,11 +373,30 @@ class _KeyWriter:
         expiring = batch.ttls.keys() & batch.values.keys()
         age = self._age() if expiring else 0
         ttls = {key: max(batch.ttls[key] - age, 0.001) for key in expiring}
+        head_keys = [*filter(is_head, batch.values)] if batch.mentions(TOPICS) else []
+        heads = {key: batch.values.pop(key) for key in head_keys}
         failed = await write_page(self._clerk, KeyPage(batch.values, ttls), self._timeout)
         self._counts.written += len(batch.values) - len(failed)
         if failed:
-            error = min(failed.values(), key=lambda error: error.definite)
-            raise type(error)(f"{self._describe_rest(error.definite)} ({error.text})")
+            raise self._with_progress(min(failed.values(), key=lambda error: error.definite))
+        try:
+            await for_each_key(heads, lambda key: self._renew_head(key, heads[key]))
+        except KVError as error:
+            raise self._with_progress(error) from None
+
+    def _renew_head(self, key: str, value: Value) -> Deferred[None]:
+        """Create a topic's head again, which shows readers that the topic was rolled back.
+
+        This is one transaction, because a topic without a head would number the next event 1.
+        """
+
+        def count(_: object) -> None:
+            self._counts.written += 1
+
+        return self._clerk.transact(then=[Delete(key), Put(key, value)], timeout=self._timeout).addCallback(count)
+
+    def _with_progress(self, error: KVError) -> KVError:
+        return type(error)(f"{self._describe_rest(error.definite)} ({error.text})")
 
     def _describe_rest(self, is_definite: bool = True) -> str:
         missing = self._counts.needed - self._counts.written
