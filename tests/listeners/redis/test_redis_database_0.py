@@ -38,9 +38,10 @@ def test_transactions_are_atomic_and_pipelines_keep_their_order(listeners: list[
         repeat(first.connect(), [[f"SET {x} {number}", f"SET {y} {number}"] for number in numbers]),
         repeat(second.connect(), [[f"MGET {a} {b}", f"GET {y}", f"GET {x}"] for _ in range(30)]),
         repeat(second.connect(), [[f"GET {y}", f"GET {x}", "GET none"] for _ in range(30)]),
+        repeat(second.connect(), [[f"MGET {a} {b}"]] * 30),
     ]
-    *_, mixed, gets = first.cluster.run(gatherResults([*map(ensureDeferred, work)]))
-    assert {int(one) + int(other) for (one, other), _, _ in mixed} == {0}
+    *_, mixed, gets, alone = first.cluster.run(gatherResults([*map(ensureDeferred, work)]))
+    assert {int(one) + int(other) for (one, other), *_ in mixed + alone} == {0}
     assert all(
         int(later) <= int(earlier) for later, earlier in [each[1:] for each in mixed] + [each[:2] for each in gets]
     )

@@ -80,7 +80,10 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
                     for _ in sets.keys:
                         requests.popleft()
                     return [reply] * len(sets.keys)
-            return await store.execute(_take_jobs(client, requests), is_shared)
+            jobs = _take_jobs(client, requests)
+            if name == b"mget" and len(jobs) == 1:
+                return await store.mget(jobs[0], is_shared)
+            return await store.execute(jobs, is_shared)
     except Exception as error:
         if len(requests) == count:
             _take_jobs(client, requests)

@@ -84,10 +84,19 @@ class RedisStore:
 
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
         """Return the replies to a GET of each key. This is a faster equivalent of ``execute``."""
+        values = await self._read_strings(keys)
+        return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
+
+    async def mget(self, job: QueuedCommand, is_shared: bool) -> list[Reply]:
+        """Execute an MGET. With several groups, ``execute`` is cheaper, because it guesses keys that it has read."""
+        is_one_read = self._reader.has_one_group and 0 < len(job.keys) <= BATCH_KEYS
+        values = await self._read_strings(job.keys) if is_one_read else None
+        return [values] if values else await self.execute([job], is_shared)
+
+    async def _read_strings(self, keys: Sequence[str]) -> list[bytes | None] | None:
         if not self._group_clock.is_set:
             await self._group_clock.wait(self._shared.background)
-        values = await self._reader.read_strings(keys, self._now())
-        return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
+        return await self._reader.read_strings(keys, self._now())
 
     async def execute(self, jobs: Sequence[QueuedCommand], is_shared: bool = True) -> list[Reply]:
         """Execute jobs in order and return their replies, which can be exceptions (see ``Replies``).

@@ -64,10 +64,15 @@ class KeyReader:
         """Return the number of shards of the cluster."""
         return await self._clerk.router.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
 
+    @property
+    def has_one_group(self) -> bool:
+        """Whether one group has all shards, as far as the Clerk knows."""
+        router = self._clerk.router
+        return len(router.leaders_of(range(router.known_shards))) <= 1
+
     async def read_strings(self, keys: Sequence[str], now: int) -> list[bytes | None] | None:
         """Return a snapshot of the keys' string values, or None if the slower ``read_keys`` is needed."""
-        router = self._clerk.router
-        if len(keys) == 1 or len(router.leaders_of(range(router.known_shards))) <= 1:
+        if len(keys) == 1 or self.has_one_group:
             stored, is_snapshot = await self._values.read(keys)
             return values_of(stored, now) if stored is not None and is_snapshot else None
         part = VersionedKeys(lambda keys, versions, _: self._entries.read(keys, versions), keys)
