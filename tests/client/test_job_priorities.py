@@ -1,31 +1,18 @@
 """Workers get the jobs with the highest priority first, however these came to be waiting."""
 
-from collections.abc import Iterator
+# ruff: noqa: F811
+
 from enum import IntEnum
 from typing import Any
 
 import pytest
 
+from tests.client.test_stored_jobs import clerk, cluster  # noqa: F401
 from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import BadRequest, Enqueue, Put
 from twisted_kv.client.calls.plain_transactions import parse_transaction
 from twisted_kv.client.coordination.job_lookup import find_job
 from twisted_kv.client.coordination.partition_search import CREDITS_MAX
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[InspectedCluster]:
-    with InspectedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
-        cluster.pass_time(1)  # the groups raise their feature level
-        yield cluster
-
-
-@pytest.fixture
-def clerk(cluster: InspectedCluster) -> Iterator[Any]:
-    clerk = cluster.clerk()
-    cluster.run(clerk.delete_prefix("", everything=True))
-    yield clerk
-    cluster.run(clerk.close())
 
 
 async def work(queue: Any, count: int = 1000) -> list[str]:

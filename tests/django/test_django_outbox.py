@@ -271,12 +271,13 @@ def test_a_task_above_a_lower_value_limit_is_rejected_by_enqueue(echo, relay, re
     assert echo.enqueue("x" * 9000).status == "READY" and not relay.rows.exists()
 
 
-def test_a_site_with_another_database_keeps_our_receipts(echo, queue, relay, tmp_path, monkeypatch) -> None:
-    def fail_to_delete(execute, sql, *rest):
-        if sql.startswith("DELETE"):
-            raise OperationalError("the connection was lost")
-        return execute(sql, *rest)
+def fail_to_delete(execute, sql, *rest):
+    if sql.startswith("DELETE"):
+        raise OperationalError("the connection was lost")
+    return execute(sql, *rest)
 
+
+def test_a_site_with_another_database_keeps_our_receipts(echo, queue, relay, tmp_path, monkeypatch) -> None:
     with connections["outbox"].execute_wrapper(fail_to_delete):
         echo.enqueue("once")
     queue.clear()  # as if the task had run, and its job's ID had expired
@@ -290,11 +291,6 @@ def test_a_site_with_another_database_keeps_our_receipts(echo, queue, relay, tmp
 
 
 def test_a_database_error_after_the_commit_does_not_fail_the_request(echo, queue, relay) -> None:
-    def fail_to_delete(execute, sql, *rest):
-        if sql.startswith("DELETE"):
-            raise OperationalError("the connection was lost")
-        return execute(sql, *rest)
-
     with connections["outbox"].execute_wrapper(fail_to_delete):
         echo.enqueue("once")
     assert relay.rows.count() == 1 and relay.sweep() == {} and queued(queue) == ["once"]
