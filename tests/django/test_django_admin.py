@@ -23,8 +23,10 @@ from tests.django.test_django_schedules import Worker
 from tests.django.test_django_tasks import enqueue, fail, queue, work  # noqa: F401
 from twisted_kv import Unavailable
 from twisted_kv.blocking import JobQueue
+from twisted_kv.client.coordination.job_lookup import OVERDUE_JOBS_MAX
 from twisted_kv.django import get_clerk
 from twisted_kv.django.task_listing import SEARCHED_TASKS_MAX
+from twisted_kv.state_machine.keys.job_names import job_name
 
 pytestmark = pytest.mark.slow
 TASKS, QUEUES, SCHEDULES = (f"/admin/twisted_kv/{name}entry/" for name in ("task", "queue", "schedule"))
@@ -234,3 +236,48 @@ def test_a_search_of_large_tasks_continues_on_the_next_page(client, tasks, state
     assert int(re.search(r"Only (\d+) tasks were examined", page.text)[1]) < 50
     found = [*page.context_data["rows"], *rows(client, page.context_data["next_url"])]
     assert sorted(row["id"] for row in found) == [ids[0], ids[49]]
+
+
+def test_the_next_page_is_offered_although_a_job_has_ended_meanwhile(client, tasks, monkeypatch) -> None:
+    def locate_and_lose_one(jobs, state, limit):
+        located = locate(jobs, state, limit)
+        jobs.cancel(located[0].id)
+        return located
+
+    locate, ids = JobQueue.locate, [tasks.echo.enqueue().id for _ in range(60)]
+    with monkeypatch.context() as patch:
+        patch.setattr(JobQueue, "locate", locate_and_lose_one)
+        page = client.get(TASKS, {"state": "waiting"}).context_data
+    assert page["next_url"] and [row["id"] for row in page["rows"] + rows(client, page["next_url"])] == ids[1:]
+
+
+def test_the_results_of_another_backend_do_not_hide_ours(app: str, client, tasks, change_settings) -> None:
+    change_settings(TASKS={"default": BACKEND, "bulk": BACKEND})
+    ours = tasks.echo.enqueue()
+    get_clerk().put_many({f"{app}/task/bulk/{number:032x}": "{}" for number in range(SEARCHED_TASKS_MAX)})
+    assert [*states(client)] == [ours.id]
+
+
+def test_partitions_do_not_hide_queues(client, tasks, change_settings) -> None:
+    change_settings(TASKS={"default": {**BACKEND, "QUEUES": [], "OPTIONS": {"PARTITIONS": 128}}})
+    for name in ("a", "a.b", "a0"):
+        tasks.echo.using(queue_name=name).enqueue()
+    assert [row["name"] for row in rows(client, QUEUES)] == ["a", "a.b", "a0", "default"]
+
+
+def test_results_are_shown_despite_many_overdue_jobs(app: str, client, tasks, queue) -> None:  # noqa: F811
+    work(successful := tasks.echo.enqueue())
+    queue.cancel((canceled := tasks.echo.enqueue()).id)
+    canceled.refresh()
+    names = [job_name(1.0, number, None) for number in range(OVERDUE_JOBS_MAX)]
+    get_clerk().put_many({f"queue/{{{app}/default}}/value/{name}": "" for name in names})
+    assert states(client) == {successful.id: "successful", canceled.id: "canceled"}
+    assert [client.get(row["url"]).status_code for row in rows(client)] == [200, 200]
+    unfound = act(client, "cancel", [{"selection": f"waiting/default/default/{canceled.id}"}], confirmed="1")
+    assert unfound.status_code == 503 and "too many overdue jobs" in unfound.text
+
+
+@pytest.mark.parametrize("search", ["می\u200cروم", "東京\u3000大阪", "東京\xa0echo"], ids=ascii)
+def test_a_search_accepts_the_spaces_and_joiners_of_other_languages(client, tasks, search: str) -> None:
+    wanted, _ = tasks.echo.enqueue("می\u200cروم", "東京", "大阪"), tasks.echo.enqueue()
+    assert [*states(client, q=search)] == [wanted.id]

@@ -171,7 +171,7 @@ class TaskAdmin(StoreAdmin):
         if request.method == "POST":
             return self._act(request)
         backends = our_backends()
-        given = {name: _printable(request.GET.get(name, "").strip()) for name in ("backend", "queue", "state", "q")}
+        given = {name: request.GET.get(name, "").strip() for name in ("backend", "queue", "state", "q")}
         if (backend := backends.get(given["backend"] or next(iter(backends), ""))) is None:
             raise Http404("There is no such task backend.")
         names, position = queue_names(backend), _printable(request.GET.get("from", ""))[:200]
@@ -284,7 +284,8 @@ class TaskAdmin(StoreAdmin):
             raise PermissionDenied
         tasks = []
         for state, _, reference in (each.partition("/") for each in selections):
-            if (task := find_task(reference)) and task.job and task.job.state == state and state in ACTIONS[action]:
+            task = find_task(reference, needs_job=True)
+            if task and task.job and task.job.state == state and state in ACTIONS[action]:
                 tasks.append(task)
         if action == "cancel" and tasks and "confirmed" not in request.POST:
             return self.render(request, "cancel", title="Cancel tasks?", rows=[*map(self._row, tasks)])

@@ -16,7 +16,7 @@ from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
 from django.tasks.exceptions import InvalidTask
 from msgspec.structs import replace
 
-from twisted_kv.blocking import StoredJob
+from twisted_kv.blocking import Overloaded, StoredJob
 from twisted_kv.common.constants import MIB
 from twisted_kv.django.connection import get_clerk
 from twisted_kv.django.task_backend import TaskBackend
@@ -130,13 +130,19 @@ def queue_names(backend: TaskBackend) -> list[str]:
         if (key := next(get_clerk().keys("queue/{" + stored_prefix, start=start, limit=1), None)) is None:
             break
         name, start = queue_of(key)
-        if name and "/" not in (own := name.removeprefix(stored_prefix)):
+        own, slash, _ = name.removeprefix(stored_prefix).partition("/")
+        if slash:  # skip all of a queue's other partitions, or all queues of another backend
+            start = "queue/{" + stored_prefix + own + "0"
+        elif own:
             names.add(own)
     return sorted(names)
 
 
-def find_task(reference: str) -> ListedTask | None:
-    """Return a task with its result and its job, or None if it has neither."""
+def find_task(reference: str, *, needs_job: bool = False) -> ListedTask | None:
+    """Return a task with its result and its job, or None if it has neither.
+
+    Unless ``needs_job`` is set, the result alone is returned if the queue has too many overdue jobs to search.
+    """
     alias, _, rest = reference.partition("/")
     queue, _, id = rest.partition("/")
     if (backend := our_backends().get(alias)) is None or not 0 < len(id) <= ID_CHARACTERS_MAX:
@@ -145,7 +151,12 @@ def find_task(reference: str) -> ListedTask | None:
     if record is not None and record.queue != queue:
         return None
     is_ours = record is not None or queue in queue_names(backend)
-    job = backend.job_queue(queue).find((record and record.job_id) or id) if is_ours else None
+    try:
+        job = backend.job_queue(queue).find((record and record.job_id) or id) if is_ours else None
+    except Overloaded:
+        if needs_job or record is None:
+            raise
+        job = None
     if record is None and job is not None and (message := _decode(job.value)) is not None:
         record = backend.find_record(message.id, is_enqueued=False) or message
     return None if record is None and job is None else ListedTask(alias, queue, id, record, job)
@@ -161,15 +172,20 @@ def list_jobs(backend: TaskBackend, queues: Sequence[str], state: Any, search: s
             located += [(queue, job) for job in backend.job_queue(queue).locate(state, left)]
 
     def examine() -> Iterator[_Examined]:
-        for some in batched(enumerate(located[skipped:], skipped + 1), READ_JOBS, strict=False):
-            values = get_clerk().get_many([job.value for _, (_, job) in some])
-            for number, (queue, job) in some:
-                value = values.get(job.value)  # the job may have ended since
-                task = ListedTask(backend.alias, queue, job.id, _decode(value or ""), replace(job, value=value))
-                yield str(number), len(value or ""), task if value is not None and task.matches(search) else None
+        nonlocal skipped
+        for some in batched(located[skipped:], READ_JOBS, strict=False):
+            values = get_clerk().get_many([job.value for _, job in some])
+            for queue, job in some:
+                if (value := values.get(job.value)) is not None:  # the job may have ended since
+                    skipped += 1
+                    task = ListedTask(backend.alias, queue, job.id, _decode(value), replace(job, value=value))
+                    yield str(skipped), len(value), task if task.matches(search) else None
 
     page = _fill_page(examine())
-    return page if page.next or len(located) < SEARCHED_TASKS_MAX else page._replace(examined=SEARCHED_TASKS_MAX)
+    if page.next or len(located) < limit:
+        return page
+    # Below the maximum, the page has room only because some jobs have ended since they were located.
+    return page._replace(examined=limit) if limit == SEARCHED_TASKS_MAX else page._replace(next=str(skipped))
 
 
 def list_results(backend: TaskBackend, queue: str, only_successful: bool, search: str, position: str) -> TaskPage:
@@ -203,12 +219,19 @@ def _fill_page(candidates: Iterable[_Examined]) -> TaskPage:
 
 
 def _results_before(backend: TaskBackend, position: str) -> Iterator[tuple[str, Any]]:
-    prefix = backend.result_key("") + "/"
-    for limit in (PAGE_TASKS + 1, SEARCHED_TASKS_MAX):  # the first read is enough unless some tasks are left out
-        for key, stored in get_clerk().items(
-            prefix, end=prefix + position if position else None, reverse=True, limit=limit
-        ):
-            yield (position := key.removeprefix(prefix)), stored
+    """Yield IDs and results, newest first. All results of another backend count as one, with the ID "ALIAS/"."""
+    prefix, limit = backend.result_key("") + "/", PAGE_TASKS + 1  # enough unless some tasks are left out
+    while True:
+        end = prefix + position if position else None
+        for key, stored in get_clerk().items(prefix, end=end, reverse=True, limit=limit):
+            id, slash, _ = key.removeprefix(prefix).partition("/")
+            yield (position := id + slash), stored
+            if slash:
+                break
+        else:
+            if limit == SEARCHED_TASKS_MAX + 1:
+                return
+            limit = SEARCHED_TASKS_MAX + 1
 
 
 def _checked(tasks: list[ListedTask]) -> list[ListedTask]:
