@@ -8,6 +8,7 @@ import pytest
 from tests.consensus.scripted_group import TICK_MS, Conditions, PaxosGroup, RaftGroup
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import AnswerLate, FollowerReading, PeerUnreachable, TransferLeadership
+from twisted_kv.replica.log.late_answers import LateAnswers
 
 
 @pytest.fixture(params=[RaftGroup, PaxosGroup])
@@ -138,3 +139,27 @@ def test_a_trailing_voter_that_is_behind_does_not_delay_the_next_election(make_g
 
     with_trailing, without = (mean(failover_ms(seed, has) for seed in range(40)) for has in (True, False))
     assert with_trailing < without + TICK_MS / 2
+
+
+def test_a_follower_that_is_fetching_a_snapshot_is_not_relied_on_although_it_confirms_reads_first(make_group):
+    group = make_group(7)
+    leader, (fetching, other) = group.leader, group.followers
+    group.isolate(fetching)
+    for _ in range(3):
+        group.write()
+    leader.checkpoint(leader.machine)
+    group.run(2 * TICK_MS)
+    group.draw_snapshot_delay = lambda member: 10_000
+    group.heal()
+    assert group.run_until(lambda: group.hosts[fetching].status.fetching)
+    group.slow = {other: 1}
+
+    late_answers = LateAnswers(group.world.clock, lambda: group.step(leader, AnswerLate()))
+
+    def keep_reading():
+        group.read(leader)
+        late_answers.update(leader.bare_core.awaited_answer())
+        group.after(1, keep_reading)
+
+    keep_reading()
+    assert max(group.write() for _ in range(100)) <= 15

@@ -144,7 +144,8 @@ def start_round(state: CoreState[Any], role: LeaderBase[Any]) -> list[NodeID]:
     if not state.others:
         confirm_reads(state, role)
     elif lets_voters_trail(state):
-        trailing.on_call(0, role.reads.round)
+        # A voter that is fetching a snapshot confirms reads, but would delay the writes.
+        trailing.on_call(state.commit, role.reads.round)
     return [node for node in state.others if node not in trailing.nodes]
 
 
