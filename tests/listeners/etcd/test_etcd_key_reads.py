@@ -3,10 +3,15 @@
 import json
 from base64 import b64decode
 
+from twisted.internet.defer import Deferred
+
 from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer, b64
 from tests.listeners.etcd.test_etcd_access import ANN, log_in
 from twisted_kv.common.constants import MIB
-from twisted_kv.transport.protocol import KV_SCAN
+from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
+from twisted_kv.state_machine.operations import PUT
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
+from twisted_kv.transport.protocol import KV_SCAN, KV_WAIT
 
 
 def begin_reads(server, keys, *headers):
@@ -43,6 +48,18 @@ def test_a_forbidden_key_fails_only_its_own_read():
     allowed, forbidden = answers_of(server, begin_reads(server, ["job/1", "other"], token))
     server.close()
     assert (allowed["kvs"][0]["value"], forbidden["message"]) == (b64("x"), "etcdserver: permission denied")
+
+
+def test_a_locked_key_delays_only_its_own_read(server):
+    server.put("free", "1")
+    part = TRANSACTIONS.encode(Transaction((), (Step(PUT, "{etcd:default}locked", "2"),)))
+    server.group.change(CommitSteps((LockPart((0, 1, 1), part, ""),)))
+    server.group.handlers[KV_WAIT] = lambda body: Deferred()  # the coordinating group is down
+
+    locked, free = begin_reads(server, ["locked", "free"])
+    server.run(1)
+    assert b'"count":"1"' in free.take()
+    assert not locked.take()
 
 
 def test_values_that_are_too_large_together_are_read_separately(server):

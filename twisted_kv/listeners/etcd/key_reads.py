@@ -3,11 +3,11 @@
 from itertools import batched
 from typing import Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, TimeoutError
 
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.tasks import Timer
-from twisted_kv.errors import KVError, Unavailable
+from twisted_kv.errors import KVError
 from twisted_kv.listeners.etcd.ranges import Found
 from twisted_kv.listeners.etcd.store import EtcdStore
 from twisted_kv.state_machine.transactions import READ_STEP, Step
@@ -15,6 +15,8 @@ from twisted_kv.state_machine.transactions import READ_STEP, Step
 BATCH_KEYS_MAX: Final = 64
 KEY_CHARACTERS_MAX: Final = 256
 """Longer keys are not batched, so that a batch fits into a read request."""
+BATCH_SECONDS_MAX: Final = 0.5
+"""After this time, the keys are read separately, because a transaction may have locked one of them."""
 
 type KeyRead = tuple[str, Deferred[Found | None]]
 
@@ -45,14 +47,14 @@ class KeyReads:
 
     async def _read_batch(self, caller: str, batch: tuple[KeyRead, ...]) -> None:
         results: list[Found | Exception | None]
+        reading = Deferred.fromCoroutine(self._store.read(caller, *[Step(READ_STEP, key) for key, _ in batch]))
         try:
-            done = await self._store.read(caller, *[Step(READ_STEP, key) for key, _ in batch])
+            done = await reading.addTimeout(BATCH_SECONDS_MAX, self._store.clock)
             entries = [[Entry(*stored)] if stored else [] for stored in done.results]
             results = [Found(each, len(each), done.revision, done.revision) for each in entries]
         except Exception as error:
-            # One key may be forbidden, or the values may be too large together.
-            is_shared = isinstance(error, Unavailable) or not isinstance(error, KVError)
-            results = [error if is_shared else None] * len(batch)
+            # One key may be forbidden or locked, or the values may be too large together.
+            results = [None if isinstance(error, KVError | TimeoutError) else error] * len(batch)
         for (_, found), result in zip(batch, results, strict=True):
             if found.called:  # cancelled
                 continue
