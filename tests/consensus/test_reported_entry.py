@@ -5,7 +5,9 @@ from random import Random
 import pytest
 
 from twisted_kv.consensus.paxos.node import PaxosNode
+from twisted_kv.consensus.raft.messages import Heartbeat, PreVoteAnswer, PreVoteRequest
 from twisted_kv.consensus.raft.node import RaftNode
+from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored, Role
 
 
@@ -33,3 +35,18 @@ def test_only_a_node_with_the_entry_leads(make, lasts, leader):
     assert any(node.status().role is Role.LEADER for node in nodes.values()) is leader
     for entries in committed.values():
         assert [entry.commands for entry in entries[:5]] == ([entry.commands for entry in log] if leader else [])
+
+
+def test_a_stale_pre_vote_does_not_make_an_older_copy_ignore_a_good_candidate():
+    log = tuple(Entry(index, 1) for index in range(1, 4))
+    disk = Restored(HardState(1, 0), Position(), log, reported=Position(5, 1))
+    settings = CoreSettings()
+    node = RaftNode(1, frozenset(range(1, 6)), disk, Random(1), applied=0, settings=settings)
+    node.step(Heartbeat(2, 1, 1, 3, 0))
+    for _ in range(settings.election_ticks):
+        node.tick()
+    node.step(PreVoteRequest(3, 1, 2, 4, 1))
+    node.step(PreVoteRequest(4, 1, 2, 5, 1))
+    ready = node.ready()
+    answers = [each for each in (*ready.early, *ready.messages) if isinstance(each, PreVoteAnswer)]
+    assert [(answer.to, answer.granted) for answer in answers] == [(3, False), (4, True)]

@@ -96,6 +96,7 @@ def handle_pre_vote_request(state: State, role: object, message: PreVoteRequest)
         and isinstance(role, Follower)
         and state.elapsed >= state.settings.election_ticks
         and may_campaign(state)
+        and is_up_to_date(state, state.log.last, state.log.last_term)
     ):
         start_pre_vote(state)
 
