@@ -171,6 +171,23 @@ def test_an_event_that_is_published_during_a_restore_replaces_no_older_one(tmp_p
         assert (run(topic.follow().next(wait=0)).value, run(topic.publish("next"))) == ("first", 2)
 
 
+def test_a_reader_can_resume_after_an_event_that_replaced_one_left_by_a_restore(tmp_path) -> None:
+    with small_cluster() as cluster:
+        clerk, run = cluster.clerk(), cluster.run
+        topic = clerk.topic("orders")
+        run(topic.publish("first"))
+        archive = take_backup(cluster, tmp_path / "b")
+        run(topic.publish("lost"))
+        run(restore(clerk, run(clerk.configuration()), archive, "overwrite", 5, print, no_preparation))
+        reader = topic.follow(run(topic.position()))
+        waiting = reader.next()
+        cluster.pass_time(1)  # so that the event comes from a watch
+        run(topic.publish("second"))
+        event = run(waiting)
+        reader.close()
+        assert event.value == "second" and run(topic.follow(event.position).next(wait=0)) is None
+
+
 def test_the_check_compares_the_order_of_jobs(mistake: Mistake) -> None:
     mistake.cluster.run(mistake.restore("replace"))
     key = min(key for key in mistake.before if "/waiting/" in key)

@@ -567,6 +567,8 @@ class ModelKeys:
         number, keep_ms = last + 1, step.ttl_ms or keep_ms
         self._change("p", step.key, f"{number} {keep_ms}", _ANY_BYTES)
         event = Step("p", step.key + str(number).zfill(16), step.text, step.data, keep_ms)
+        if event.key in self.present:
+            self._execute_step(Step("d", event.key), value_bytes_max, caller)
         self._execute_step(event, value_bytes_max, caller)
         return number
 

@@ -397,7 +397,9 @@ class _Execution:
             raise _StepRefused("WrongType", f"{quote(step.key)}: the value is not the head of a topic")
         head = TopicHead(old.last + 1, step.ttl_ms or old.keep_ms)
         yield from self._change(Step(PUT, step.key, head.encode()))
-        yield from self._change(Step(PUT, event_key(step.key, head.last), step.text, step.data, head.keep_ms))
+        if self._record(key := event_key(step.key, head.last)) is not None:
+            self.changed[key] = None  # a restore has left it, and readers identify an event by its creation
+        yield from self._change(Step(PUT, key, step.text, step.data, head.keep_ms))
         yield STEP_WORK
         return head.last
 
