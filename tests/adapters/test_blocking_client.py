@@ -4,7 +4,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import traceback
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
 from typing import Any
@@ -443,7 +442,7 @@ from twisted_kv.blocking import Clerk
 
 clerk = Clerk([sys.argv[1]])
 if sys.argv[2] == "waiting":
-    clerk.futures.get("k")
+    clerk.futures.get("k", timeout=86400)
     try:
         clerk.get("")
     except KeyTooLong:
@@ -457,11 +456,9 @@ assert "twisted.internet.reactor" not in sys.modules, "Twisted's global reactor 
 
 @pytest.mark.long
 def test_open_clients_do_not_keep_the_process_alive(node: str, silent: str, run: Any) -> None:
-    """Neither do calls in flight."""
-    started = time.monotonic()
+    """Neither do calls in flight. This one would last a day."""
     assert run(PROGRAM, node, "") == "v\n"
     assert run(PROGRAM, silent, "waiting") == ""
-    assert time.monotonic() - started < SECONDS
 
 
 BESIDE = """
