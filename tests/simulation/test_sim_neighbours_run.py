@@ -11,6 +11,7 @@ from twisted_kv.replica.log.work_queue import WorkQueue, run_in_slices
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, taking_time
+from twisted_kv.simulation.workloads.neighbours import SCALE
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
@@ -78,3 +79,6 @@ def test_checking_a_large_transaction_stalls_no_slow_leader():
     """A run makes processors a hundred times slower, so a step of half a slice would cause elections."""
     encoded = TRANSACTIONS.encode(Transaction((), tuple([Step("p", f"key{number}", "") for number in range(1000)]), ()))
     assert max(check_steps(None, encoded, 100, 0)) <= SLICE_WORK / 16
+    scaled = taking_time(World(1).clock, SCALE).member.machine
+    _decoding, *checking = check_steps(None, encoded, 100, 0, settings=scaled)
+    assert max(checking) <= scaled.slice_work

@@ -256,7 +256,9 @@ class GroupHandlers(GroupWrites):
             if referred := self._refer_to_leader():
                 return await referred
             (value_bytes_max, shards), key = self._limits(), None if query.is_cross_shard else query.key
-            checking = check_steps(key, query.transaction, value_bytes_max, shards, only_reads=True)
+            checking = check_steps(
+                key, query.transaction, value_bytes_max, shards, only_reads=True, settings=self._settings.machine
+            )
             checked = await run_in_slices(checking, self._clock, self._settings.machine)
             if isinstance(checked, ErrorOutcome):
                 return ErrorAnswer(self._node, checked.error, checked.text)

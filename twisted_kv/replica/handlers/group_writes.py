@@ -188,7 +188,7 @@ class GroupWrites(GroupBase):
         return shard_of(operation.key, self._limits()[1] or 1), operation.session, operation.sequence
 
     async def _check(self, write: CheckedWrite) -> ErrorOutcome | None:
-        checking = check_composite(write, self._machine, *self._limits())
+        checking = check_composite(write, self._machine, *self._limits(), self._settings.machine)
         if len(write.body) <= CHECKED_AT_ONCE_BYTES:
             return finish(checking)
         return await run_in_slices(checking, self._clock, self._settings.machine)

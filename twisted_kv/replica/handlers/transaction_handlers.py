@@ -119,7 +119,9 @@ class TransactionHandlers(GroupBase):
                 yield len(step.part)
             else:
                 limits = configuration.value_bytes_max, len(configuration.shards)
-                part = yield from check_steps(None, step.part, *limits, level=self._machine.level)
+                part = yield from check_steps(
+                    None, step.part, *limits, level=self._machine.level, settings=self._settings.machine
+                )
             if isinstance(part, ErrorOutcome):
                 return part
             parts = part.when + part.then + part.otherwise

@@ -19,6 +19,7 @@ from twisted_kv.state_machine.group.extents import Extent, extent_of, extent_of_
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
+from twisted_kv.state_machine.settings import MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 from twisted_kv.state_machine.transactions import (
     TRANSACT,
@@ -70,7 +71,7 @@ def _renumber[T](by_index: dict[int, T], kept: list[int]) -> dict[int, T]:
 
 
 def check_composite(
-    write: CheckedWrite, machine: IGroupMachine, value_bytes_max: int, shards: int
+    write: CheckedWrite, machine: IGroupMachine, value_bytes_max: int, shards: int, settings: MachineSettings
 ) -> Work[ErrorOutcome | None]:
     """Validate the operations that can affect several keys, and fill in ``extents`` and ``deletions``."""
     for index, operation in enumerate(write.command.operations):
@@ -92,7 +93,9 @@ def check_composite(
             yield len(bulk.values) * KEY_WORK + len(operation.value or "")
         elif operation.verb in TRANSACTION_VERBS:
             key = operation.key if operation.verb == TRANSACT else None
-            checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=machine.level)
+            checked = yield from check_steps(
+                key, operation.value, value_bytes_max, shards, level=machine.level, settings=settings
+            )
             if isinstance(checked, ErrorOutcome):
                 return checked
             write.extents[index] = extent_of(checked, key)

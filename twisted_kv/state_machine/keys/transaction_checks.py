@@ -29,7 +29,7 @@ from twisted_kv.state_machine.operations import (
     validate_write,
 )
 from twisted_kv.state_machine.quoting import quote
-from twisted_kv.state_machine.settings import MACHINE_SETTINGS
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
@@ -56,7 +56,6 @@ _NO_TOPICS: Final = ErrorOutcome("BadRequest", f"topics need feature level {TOPI
 _NO_HEAD: Final = ErrorOutcome("BadRequest", "the key is not the head of a topic, or the topic's name is too long")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
 """Above this size, a transaction's conditions and steps are counted before it is decoded: it could have millions."""
-_CHECKED_AT_ONCE: Final = MACHINE_SETTINGS.step_work // STEP_WORK
 
 _Parts = Sequence[Condition | Step]
 
@@ -83,6 +82,7 @@ def check_steps(
     shards: int,
     only_reads: bool = False,
     level: int = FEATURE_LEVEL,
+    settings: MachineSettings = MACHINE_SETTINGS,
 ) -> Work[Transaction | ErrorOutcome]:
     """Return a decoded transaction, or why it must not be executed.
 
@@ -105,7 +105,7 @@ def check_steps(
         return _TOO_DEEP
     if level < TOPIC_LEVEL and any(type(part) is Step and part.verb == PUBLISH for part in parts):
         return _NO_TOPICS
-    refused = yield from _first_refusal(parts, partial(_check_some, key, value_bytes_max, shards, only_reads))
+    refused = yield from _first_refusal(parts, partial(_check_some, key, value_bytes_max, shards, only_reads), settings)
     if refused is None and key is None:
         refused = yield from check_cross_shard_limits(transaction, len(encoded), shards)
     return refused or transaction
@@ -171,7 +171,7 @@ def check_parts(transaction: Transaction, value_bytes_max: int) -> ErrorOutcome 
     parts: list[Condition | Step] = []
     if not _flatten(transaction, parts):
         return _TOO_DEEP
-    return finish(_first_refusal(parts, partial(_check_some, None, value_bytes_max, 0, False)))
+    return finish(_first_refusal(parts, partial(_check_some, None, value_bytes_max, 0, False), MACHINE_SETTINGS))
 
 
 def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int = 1) -> bool:
@@ -187,9 +187,12 @@ def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int
     return True
 
 
-def _first_refusal(parts: _Parts, check: Callable[[_Parts], ErrorOutcome | None]) -> Work[ErrorOutcome | None]:
-    for first in range(0, len(parts), _CHECKED_AT_ONCE):
-        some = parts[first : first + _CHECKED_AT_ONCE]
+def _first_refusal(
+    parts: _Parts, check: Callable[[_Parts], ErrorOutcome | None], settings: MachineSettings
+) -> Work[ErrorOutcome | None]:
+    at_once = max(1, settings.step_work // STEP_WORK)
+    for first in range(0, len(parts), at_once):
+        some = parts[first : first + at_once]
         if refused := check(some):
             return refused
         yield len(some) * STEP_WORK
