@@ -15,7 +15,7 @@ from twisted.internet.endpoints import quoteStringArgument
 from twisted_kv.common.constants import (
     MIB,
 )
-from twisted_kv.common.memory.process_memory import LIMIT_BYTES_MIN
+from twisted_kv.common.memory.process_memory import SERVER_BYTES_MIN
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.path_checks import is_file
 from twisted_kv.transport.endpoints import (
@@ -108,8 +108,8 @@ def read_size(raw: Any) -> int:
 def read_memory(raw: Any) -> int:
     """Parse a server's memory limit into bytes."""
     size = read_size(raw)
-    if not LIMIT_BYTES_MIN <= size < 1 << 60:
-        raise ValueError(f"{size:,} bytes are out of range: give {LIMIT_BYTES_MIN // MIB}M or more, with the unit")
+    if not SERVER_BYTES_MIN <= size < 1 << 60:
+        raise ValueError(f"{size:,} bytes are out of range: give {SERVER_BYTES_MIN // MIB}M or more, with the unit")
     return size
 
 

@@ -127,7 +127,7 @@ def test_sizes_as_people_write_them(text):
     assert settings_with(text).memory_max == GIB
 
 
-@pytest.mark.parametrize("text", ["", "512", "1,5G", "-1", "G", "1e9", "10%", "95M", True, 1.5, "9" * 30])
+@pytest.mark.parametrize("text", ["", "512", "1,5G", "-1", "G", "1e9", "10%", "127M", True, 1.5, "9" * 30])
 def test_another_size_is_refused(text):
     with pytest.raises(BadSettings, match=r"memory-max.*(512M or 4G|with the unit)"):
         settings_with(text)

@@ -22,8 +22,9 @@ from twisted_kv.common.memory.heap import return_free_memory
 from twisted_kv.errors import StartRefused
 
 LIMIT_BYTES_MIN: Final = 96 * MIB
-RESOURCE_BYTES_MIN: Final = 128 * MIB
-"""The lowest resource limit (ulimit) with which a server starts. Such limits also count thread stacks."""
+"""The smallest share that a host gives to a member."""
+SERVER_BYTES_MIN: Final = 128 * MIB
+"""The lowest ``--memory-max`` or resource limit (ulimit) with which a server starts. Below it, an empty one is full."""
 BASE_BYTES: Final = 96 * MIB
 """What a server needs without any data: the interpreter, the modules and SQLite's caches."""
 DATA_SHARE: Final = 0.7
@@ -82,8 +83,8 @@ def limit_for(data_bytes: int) -> int:
 def check_resource_limits() -> None:
     """Raise StartRefused if a member of a group would fail even without data."""
     for kind, option in ((resource.RLIMIT_DATA, "-d"), (resource.RLIMIT_AS, "-v")):
-        if 0 <= (limit := resource.getrlimit(kind)[0]) < RESOURCE_BYTES_MIN:
-            least = RESOURCE_BYTES_MIN // MIB
+        if 0 <= (limit := resource.getrlimit(kind)[0]) < SERVER_BYTES_MIN:
+            least = SERVER_BYTES_MIN // MIB
             raise StartRefused(f"ulimit {option} allows {limit // MIB} MiB of memory: raise it to {least} MiB or more")
 
 
