@@ -462,7 +462,7 @@ def label_parts_with_the_local_stamp(monkeypatch):
     """A state of the archive has the coordinator's part of a transaction, but not the parts that were locked."""
     attributing = Cause.attributing
     monkeypatch.setattr(Cause, "attributing", lambda self, work, user, name, *_: attributing(self, work, user, name))
-    return first_violations("transactions")
+    return first_violations("archives")
 
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
