@@ -25,7 +25,7 @@ def test_a_recovered_server_is_refused_while_the_majority_runs(make_group, runni
     """Only before its first start."""
     group = make_group()
     group.initialize(1)
-    assert lost_endpoints(group.members[3].parts, group.members[3].record) == []
+    assert lost_endpoints(group.members[3].parts, group.members[3].record.listed) == []
     for node in {1, 2, 3} - {*running}:
         group.stop(node)
     recover_from(group, 3)

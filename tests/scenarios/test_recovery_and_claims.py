@@ -10,6 +10,7 @@ import pytest
 
 from tests.scenarios.recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 from tests.scenarios.test_full_memory import backup_of
+from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.operations.admin.backup_folders import find_backups
 from twisted_kv.operations.admin.backup_targets import Target
@@ -210,6 +211,19 @@ def test_a_group_is_recovered_after_others_got_its_gid() -> None:
         assert cluster.run(admin.query()).groups[100] == tuple(servers), "the new servers keep their addresses"
         cluster.pass_time(90)
         assert cluster.run(clerk.get(key, timeout=10)) == "value"
+        inner.checker.violations.clear()
+
+
+@pytest.mark.slow
+def test_a_new_client_trusts_a_recovered_controller_whose_lost_peers_it_lists() -> None:
+    with SimulatedCluster(seed=5, groups=1, controllers=3, shards=4) as cluster:
+        inner: Any = cluster._cluster
+        listed = [inner.peer_endpoint(f"ctl-{node}") for node in (1, 2, 3)]
+        cluster.kill("ctl-1", "ctl-2", "ctl-3")
+        recover_and_start(inner, "ctl-3", "ctl-1", "ctl-2")
+        cluster.pass_time(5)
+        router = cluster.clerk().router
+        assert cluster.run(find_cluster(router.network, router.clock, listed, router.clock.seconds() + 10))
         inner.checker.violations.clear()
 
 

@@ -33,6 +33,7 @@ from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.membership.lost_servers import lost_endpoints
 from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.tasks.batch_coordinator import BatchCoordinator
@@ -64,9 +65,10 @@ def assemble_controller(
     Raises:
         StartRefused: the directory does not match the parts.
     """
+    lost = lost_endpoints(parts, parts.peers)  # the peers are still those of the options
 
     def make_service(context: HandlerContext) -> Service:
-        handlers = ControllerHandlers(context, parts.peers, parts.network, wall_clock).handlers
+        handlers = ControllerHandlers(context, parts.peers, parts.network, wall_clock, lost).handlers
         return Service(handlers, lambda replica: ControllerTasks(replica, parts.random, shards, value_bytes_max))
 
     return Member(parts, make_service, failed)

@@ -4,7 +4,7 @@ A client may know only one controller, which need not be the leader. That contro
 at most once and with the same body, so that it is executed only once.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -90,13 +90,20 @@ class ControllerHandlers(Handlers):
     Args:
         peers: the endpoint of every controller, by node.
         wall: returns the Unix time, for the audit log and for grace periods.
+        lost: the endpoints of the controllers that were lost before a recovery. New clients may still list them.
     """
 
     def __init__(
-        self, context: HandlerContext, peers: Mapping[int, str], network: INetwork, wall: Callable[[], float]
+        self,
+        context: HandlerContext,
+        peers: Mapping[int, str],
+        network: INetwork,
+        wall: Callable[[], float],
+        lost: Collection[str] = (),
     ) -> None:
         super().__init__(context)
         self._peers = peers
+        self._lost = lost
         self._network = network
         self._wall = wall
         self._reports = GroupReports(self._clock.seconds)
@@ -127,7 +134,7 @@ class ControllerHandlers(Handlers):
         is_successor = (
             replica is not None and replica.query(QueryConfiguration(0, cluster=request.cluster)).is_successor
         )
-        endpoints = tuple(self._peers.values()) if request.cluster == NO_CLUSTER else ()
+        endpoints = tuple(sorted({*self._peers.values(), *self._lost})) if request.cluster == NO_CLUSTER else ()
         return self._answer(WrongCluster(self._node, own, request.cluster, is_successor, endpoints))
 
     def _forwarding(self, verb: str, handler: Handler) -> Handler:

@@ -1,6 +1,6 @@
 """Checks whether the servers that were lost before a recovery have come back."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final
 
@@ -18,11 +18,11 @@ CHECKED_FACT: Final = "checked"
 """Name of the fact with the identity of the recovery after which the servers in LOST_FACT did not answer."""
 
 
-def lost_endpoints(parts: MemberParts, record: MemberRecord) -> Collection[str]:
+def lost_endpoints(parts: MemberParts, listed: Mapping[int, str]) -> Collection[str]:
     """Return the possible endpoints of the lost servers; empty if this directory was not recovered."""
     lost = parts.directory.log.identity().get(LOST_FACT)
-    # The options have the endpoints with which the group has formed.
-    return sorted({*record.listed.values(), *msgspec.json.decode(lost, type=list[str])} - {""}) if lost else []
+    # The options (``listed``) have the endpoints with which the group has formed.
+    return sorted({*listed.values(), *msgspec.json.decode(lost, type=list[str])} - {""}) if lost else []
 
 
 async def check_recovery(parts: MemberParts, record: MemberRecord, handshakes: Handshakes) -> None:
@@ -31,7 +31,7 @@ async def check_recovery(parts: MemberParts, record: MemberRecord, handshakes: H
     Raises:
         StartRefused: one of them was also recovered, or a majority of them is running at the first start.
     """
-    log, members, lost = parts.directory.log, record.members, lost_endpoints(parts, record)
+    log, members, lost = parts.directory.log, record.members, lost_endpoints(parts, record.listed)
     if not lost:
         return
     if refusal := refusal_of(log.identity(), members.identity):

@@ -68,7 +68,7 @@ class MemberChanges:
         self._may_act = may_act
         self._stop_server = stop_server
         self._addresses = Addresses(parts, record, handshakes.ask)
-        self._lost = lost_endpoints(parts, record)
+        self._lost = lost_endpoints(parts, record.listed)
         self._tells_lost_at = 0.0
         self._led_at = parts.clock.seconds()
         self._silent_since: dict[NodeID, float] = {}
