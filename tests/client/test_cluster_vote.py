@@ -180,6 +180,18 @@ def test_a_new_client_does_not_wait_for_a_frozen_controller():
             assert cluster.now - began < 0.3
 
 
+def test_an_administrator_repeats_a_vote_whose_messages_were_lost():
+    with InspectedCluster(groups=1, members=1, shards=2) as cluster:
+        admin, followers = cluster.controller_clerk("admin"), {*cluster.controllers} - {cluster._open_cluster.leader(0)}
+        cluster.hub.partition(["admin"], sorted(followers))
+        with pytest.raises(Unavailable, match="only 1 of 3 given controllers answered"):
+            cluster.run(admin.query(timeout=5))
+        query = admin.query(timeout=10)
+        cluster.pass_time(3)
+        cluster.hub.heal()
+        assert cluster.run(query).num == 1
+
+
 def test_a_vote_outlasts_a_short_timeout_for_the_next_call():
     with InspectedCluster(groups=1, members=1, shards=2) as cluster:
         admin, leader = cluster.controller_clerk("admin"), cluster._open_cluster.leader(0)

@@ -26,13 +26,15 @@ from twisted_kv.client.admin_arguments import (
 )
 from twisted_kv.client.batching.pending_calls import check_timeout, deadline_after, draw_nonce
 from twisted_kv.client.quota_usage import QuotaStatus, ask_leaders, statuses_of
+from twisted_kv.client.routing.cluster_vote import ROUND_SECONDS
 from twisted_kv.client.routing.controller_list import ControllersClient
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.scheduling.backoff import FAILED_SERVER
 from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.common.scheduling.waiting import gather
-from twisted_kv.errors import BadRequest, NotAuthorized, by_name
+from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
@@ -428,8 +430,20 @@ class ControllerClerk:
         return answer
 
     async def _find_cluster(self, deadline: float) -> None:
-        """Find the cluster ID to include in requests, because an endpoint may belong to another cluster by mistake."""
-        self._cluster = self._cluster or self._own_cluster() or await self.leader_client.find_cluster(deadline)
+        """Find the cluster ID to include in requests, because an endpoint may belong to another cluster by mistake.
+
+        An undecided vote is repeated while there is time, because its messages may only have been lost.
+        """
+        self._cluster, retries = self._cluster or self._own_cluster(), 0
+        while not self._cluster:
+            try:
+                self._cluster = await self.leader_client.find_cluster(deadline)
+                return
+            except Unavailable:
+                delay, retries = FAILED_SERVER.delay(retries, self._random), retries + 1
+                if self._closed or self._clock.seconds() + delay + ROUND_SECONDS >= deadline:
+                    raise
+            await self.leader_client.sleep(delay)
 
     async def _owner(self, gid: int, claimed_by: Collection[str], timeout: float | None) -> Owner:
         deadline = deadline_after(self._clock, timeout, self.timeout)
