@@ -66,6 +66,7 @@ from twisted_kv.state_machine.controller_commands import (
     Join,
     OpenAdminSession,
 )
+from twisted_kv.state_machine.group import client_requests
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys import expiry
@@ -274,7 +275,7 @@ def install_chunks_in_any_order(monkeypatch):
 
 def let_everybody_write(monkeypatch):
     """Permissions are checked where an operation is applied."""
-    monkeypatch.setattr(ClientRequests, "_check_permissions", lambda self, operation, caller: returning(None))
+    monkeypatch.setattr(client_requests, "check_permissions", lambda users, operation, caller: returning(None))
     return run(monkeypatch, "rights")
 
 
