@@ -13,7 +13,6 @@ from twisted.logger import Logger
 
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
-from twisted_kv.replica.log.work_queue import never
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.feature_level import JOURNAL_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -62,9 +61,10 @@ class JournalHandlers(Handlers):
             positions = {shard: advance.positions.get(shard, 0) for shard in self._journals.tables()}
             if not isinstance(answer := await self._submit_command(replace(advance, positions=positions)), Done):
                 return answer
-        # A deposed leader's state is only older, so this needs no quorum.
+        # A deposed leader's state is only older, so this needs no quorum. Like the command, it waits for a long command
+        # instead of omitting that shard, which the next long command may reserve at once.
         page = replace(request, bytes_max=min(request.bytes_max, self._limits.answer_bytes))
-        return await self._run(self._journals.read(page), never)
+        return await self._run(self._journals.read(page))
 
     def _time_of_command(self) -> float:
         """Return the time of a command that is being applied, and note from when such times are exact."""
@@ -80,7 +80,8 @@ class JournalHandlers(Handlers):
         if not self._machine.stamp or (now := self._clock.seconds()) < self._check_at:
             return
         self._check_at = now + CHECK_SECONDS
-        journals = {shard: keys.journal for shard, keys in self._journals.tables().items()} if self._is_leader() else {}
+        tables, held = self._journals.tables() if self._is_leader() else {}, self._machine.shard_table.held
+        journals = {shard: keys.journal for shard, keys in tables.items() if shard not in held}
         behind: dict[str, int] = {}
         for journal in journals.values():
             for name, reader in journal.readers.items():

@@ -74,14 +74,14 @@ class Journals:
         return Done(True)
 
     def tables(self) -> dict[int, KeyTable]:
-        """Return the complete shards that have not left, and that no long command has reserved."""
-        held = self._shard_table.held
-        return {
-            copy.shard: copy.unchecked.keys for copy in self._shard_table if _is_own(copy) and copy.shard not in held
-        }
+        """Return the complete shards that have not left. A long command may be changing the reserved ones."""
+        return {copy.shard: copy.unchecked.keys for copy in self._shard_table if _is_own(copy)}
 
     def read(self, request: JournalRequest) -> Work[JournalPage]:
-        """Return the entries that a reader lacks. Each shard gets an equal part of what is left of the page."""
+        """Return the entries that a reader lacks. Each shard gets an equal part of what is left of the page.
+
+        This must not run beside a long command.
+        """
         tables, quotas, shards = self.tables(), self._group_state.quotas, dict[int, ShardJournal]()
         bytes_left, has_more = request.bytes_max, False
         for index, (shard, keys) in enumerate(sorted(tables.items(), key=lambda item: item[1].journal.bytes)):
