@@ -17,6 +17,7 @@ from tests.scenarios.kv_lab import GID, KvLab
 from tests.scenarios.lab_cluster import TIMEOUT_SECONDS, gather, hashed
 from tests.scenarios.test_kv_3a import no_progress_in_minority, progress_in_majority
 from twisted_kv.replica.handlers.history_limits import HistoryTrimmer
+from twisted_kv.replica.handlers.journal_handlers import JournalHandlers
 from twisted_kv.simulation.world.world import between, one_of
 
 PAXOS = "paxos"
@@ -97,13 +98,16 @@ def test_done(tmp_path: Path) -> None:
 
 
 def bytes_held_by(*roots: Any) -> int:
-    """Return the total length of all str and bytes objects reachable from these. The state machine calls the
-    trimmer of its server, which leads to the whole simulation. It refers to nothing else of the server."""
+    """Return the total length of all str and bytes objects reachable from these. The state machine calls its
+    server's trimmer and the clock of its journals, which lead to the whole simulation, and nothing else of the server.
+    """
     seen: set[int] = set()
     total, pending = 0, list(roots)
     while pending:
         value = pending.pop()
-        if id(value) not in seen and not isinstance(value, (type, ModuleType, FunctionType, HistoryTrimmer)):
+        if id(value) not in seen and not isinstance(
+            value, (type, ModuleType, FunctionType, HistoryTrimmer, JournalHandlers)
+        ):
             seen.add(id(value))
             total += len(value) if isinstance(value, (str, bytes)) else 0
             pending += gc.get_referents(value)
