@@ -23,6 +23,7 @@ from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.coordination import locks
+from twisted_kv.client.coordination.topics import Topic
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.consensus.raft import replication
 from twisted_kv.consensus.raft.node import RaftNode
@@ -406,6 +407,13 @@ def overlook_earlier_holders(monkeypatch):
     return run(monkeypatch, "calm", coordination=True)
 
 
+def skip_the_first_event(monkeypatch):
+    """Readers start after the first event."""
+    follow = Topic.follow
+    monkeypatch.setattr(Topic, "follow", lambda self, after: follow(self, 1 if after == "0" else after))
+    return run(monkeypatch, "calm", coordination=True)
+
+
 def scan_an_unwritten_key(monkeypatch):
     scan = Clerk.scan
     more = msgspec.structs.replace
@@ -706,6 +714,7 @@ FAULTS = {
     checkers.LEASES: believe_in_leases_without_renewing_them,
     checkers.KEYS_EXPIRE: delete_keys_early,
     checkers.LOCKS: overlook_earlier_holders,
+    checkers.EVENTS: skip_the_first_event,
     checkers.CALLS_RETURN: lose_calls,
     checkers.SERVERS_REPLACED: give_up_replacing_servers,
     checkers.PLACEMENT: leave_hosts_unused,
