@@ -352,8 +352,10 @@ class Attempts:
         await turn.take(wanted, deadline, lambda: self._wait_until(turn))
         waited = self._clock.seconds() - began  # this does not count as the function's run time
         self._is_contended |= turn.has_waited or turn.is_late
-        # The estimate can rise during the wait. Reading would then only keep the key from the next caller.
-        is_useless = self._clock.seconds() + self._write_seconds() >= self._latest_commit(self._commit_writes)
+        # The estimate can rise during the wait. Reading would then only keep the key from the next caller. The read is
+        # assumed to be no slower than the wait, so that one slow write does not fail a call that has just begun.
+        read_at = self._clock.seconds() + min(waited, self._write_seconds())
+        is_useless = read_at >= self._latest_commit(self._commit_writes)
         if turn.is_late or (is_useless and turn.has_waited and turn.is_overloaded):
             self._is_late = True
             self._router.hot_keys.add(
