@@ -80,8 +80,7 @@ class JournalHandlers(Handlers):
         if not self._machine.stamp or (now := self._clock.seconds()) < self._check_at:
             return
         self._check_at = now + CHECK_SECONDS
-        tables, held = self._journals.tables() if self._is_leader() else {}, self._machine.shard_table.held
-        journals = {shard: keys.journal for shard, keys in tables.items() if shard not in held}
+        journals = {shard: keys.journal for shard, keys in self._journals.tables().items()} if self._is_leader() else {}
         behind: dict[str, int] = {}
         for journal in journals.values():
             for name, reader in journal.readers.items():
