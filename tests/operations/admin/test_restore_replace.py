@@ -151,14 +151,14 @@ def test_only_the_readers_of_a_topic_that_was_rolled_back_get_an_error(tmp_path:
         assert run(same.follow(current).next(wait=0)) is None
 
 
-@pytest.mark.parametrize("mode", ["overwrite", "replace"])
+@pytest.mark.parametrize("mode", ["merge", "overwrite", "replace"])
 def test_an_event_that_is_published_during_a_restore_replaces_no_older_one(tmp_path, monkeypatch, mode) -> None:
     with small_cluster() as cluster:
         clerk, run = cluster.clerk(), cluster.run
         topic = clerk.topic("orders")
         run(topic.publish("first"))
         archive = take_backup(cluster, tmp_path / "b")
-        run(topic.publish("lost"))
+        run(topic.delete() if mode == "merge" else topic.publish("lost"))
         meanwhile = []
 
         async def publish_and_write(*arguments):
@@ -167,8 +167,8 @@ def test_an_event_that_is_published_during_a_restore_replaces_no_older_one(tmp_p
 
         monkeypatch.setattr("twisted_kv.operations.admin.restore.write_page", publish_and_write)
         done = run(restore(clerk, run(clerk.configuration()), archive, mode, 5, print, no_preparation))
-        assert (meanwhile, done.written) == ([3], 2)
-        assert (run(topic.follow().next(wait=0)).value, run(topic.publish("next"))) == ("first", 2)
+        assert (meanwhile, done.written) == ([2], 2)
+        assert (run(topic.follow().next(wait=0)).value, run(topic.publish("next"))) == ("first", 3)
 
 
 def test_a_reader_can_resume_after_an_event_that_replaced_one_left_by_a_restore(tmp_path) -> None:

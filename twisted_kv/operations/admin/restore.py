@@ -374,17 +374,16 @@ class _KeyWriter:
         age = self._age() if expiring else 0
         ttls = {key: max(batch.ttls[key] - age, 0.001) for key in expiring}
         head_keys = [*filter(is_head, batch.values)] if batch.mentions(TOPICS) else []
-        heads = {key: batch.values.pop(key) for key in head_keys}
+        try:  # first, because events without their head would be replaced by new ones
+            await for_each_key(head_keys, lambda key: self._renew_head(Put(key, batch.values.pop(key), ttls.get(key))))
+        except KVError as error:
+            raise self._with_progress(error) from None
         failed = await write_page(self._clerk, KeyPage(batch.values, ttls), self._timeout)
         self._counts.written += len(batch.values) - len(failed)
         if failed:
             raise self._with_progress(min(failed.values(), key=lambda error: error.definite))
-        try:
-            await for_each_key(heads, lambda key: self._renew_head(key, heads[key]))
-        except KVError as error:
-            raise self._with_progress(error) from None
 
-    def _renew_head(self, key: str, value: Value) -> Deferred[None]:
+    def _renew_head(self, put: Put) -> Deferred[None]:
         """Create a topic's head again, which shows readers that the topic was rolled back.
 
         This is one transaction, because a topic without a head would number the next event 1.
@@ -393,7 +392,7 @@ class _KeyWriter:
         def count(_: object) -> None:
             self._counts.written += 1
 
-        return self._clerk.transact(then=[Delete(key), Put(key, value)], timeout=self._timeout).addCallback(count)
+        return self._clerk.transact(then=[Delete(put.key), put], timeout=self._timeout).addCallback(count)
 
     def _with_progress(self, error: KVError) -> KVError:
         return type(error)(f"{self._describe_rest(error.definite)} ({error.text})")
