@@ -7,8 +7,8 @@ given controllers report.
 If only a minority responds, the client trusts it if those servers list one of the silent addresses as a controller or
 host of their own cluster, because the silent servers are then just slow or down. After controllers were replaced, they
 list none, and they may know each other by other names than the client. A cluster of several servers is then trusted,
-with a warning, if it has a certificate or half of the addresses. A single server never is, because an old ``kv-node``
-may have a certificate from the same CA.
+with a warning, if it has a certificate or half of the addresses. A server that has no peers, not even lost ones,
+never is, because an old ``kv-node`` may have a certificate from the same CA.
 """
 
 from collections import Counter
