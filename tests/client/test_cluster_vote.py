@@ -182,8 +182,8 @@ def test_a_new_client_does_not_wait_for_a_frozen_controller():
 
 def test_an_administrator_repeats_a_vote_whose_messages_were_lost():
     with InspectedCluster(groups=1, members=1, shards=2) as cluster:
-        admin, followers = cluster.controller_clerk("admin"), {*cluster.controllers} - {cluster._open_cluster.leader(0)}
-        cluster.hub.partition(["admin"], sorted(followers))
+        admin = cluster.controller_clerk("admin")
+        cluster.hub.partition(["admin"], cluster.controllers[1:])
         with pytest.raises(Unavailable, match="only 1 of 3 given controllers answered"):
             cluster.run(admin.query(timeout=5))
         query = admin.query(timeout=10)

@@ -215,26 +215,19 @@ def test_a_group_is_recovered_after_others_got_its_gid() -> None:
 
 
 @pytest.mark.slow
-def test_a_new_client_trusts_a_recovered_controller_whose_lost_peers_it_lists() -> None:
-    with SimulatedCluster(seed=5, groups=1, controllers=3, shards=4) as cluster:
+def test_lost_controllers_that_return_first_stop() -> None:
+    """They elect a leader before the recovered one starts. Nobody gives claims to controllers.
+
+    Until they return, a new client that still lists them trusts the recovered one.
+    """
+    with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
         inner: Any = cluster._cluster
-        listed = [inner.peer_endpoint(f"ctl-{node}") for node in (1, 2, 3)]
+        listed = [inner.peer_endpoint(name) for name in cluster.controllers]
         cluster.kill("ctl-1", "ctl-2", "ctl-3")
         recover_and_start(inner, "ctl-3", "ctl-1", "ctl-2")
         cluster.pass_time(5)
         router = cluster.clerk().router
         assert cluster.run(find_cluster(router.network, router.clock, listed, router.clock.seconds() + 10))
-        inner.checker.violations.clear()
-
-
-@pytest.mark.slow
-def test_lost_controllers_that_return_first_stop() -> None:
-    """They elect a leader before the recovered one starts. Nobody gives claims to controllers."""
-    with SimulatedCluster(seed=5, groups=1, shards=4) as cluster:
-        inner: Any = cluster._cluster
-        cluster.kill("ctl-1", "ctl-2", "ctl-3")
-        recover_and_start(inner, "ctl-3", "ctl-1", "ctl-2")
-        cluster.pass_time(5)
         cluster.kill("ctl-3")
         for name in ("ctl-1", "ctl-2"):
             inner.restart(name)
