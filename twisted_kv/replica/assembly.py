@@ -65,7 +65,7 @@ def assemble_controller(
     Raises:
         StartRefused: the directory does not match the parts.
     """
-    lost = lost_endpoints(parts, parts.peers)  # the peers are still those of the options
+    lost = lost_endpoints(parts, parts.peers)  # the peers still come from the options
 
     def make_service(context: HandlerContext) -> Service:
         handlers = ControllerHandlers(context, parts.peers, parts.network, wall_clock, lost).handlers
