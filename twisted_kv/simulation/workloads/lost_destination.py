@@ -129,7 +129,7 @@ class LostDestination:
         """Let the group serve for a while before it is lost. Its sources may keep or delete their copies, or retire."""
         world, cluster = self._world, self._cluster
         sources = [gid for gid in cluster.groups if gid not in (CONTROLLERS, self.gid)]
-        match one_of(self._random, ("keep", "keep", "delete", "retire")):
+        match one_of(self._random, ("keep", "keep", "delete", "retire", "retire")):
             case "keep":
                 world.reach("destination lost while its sources kept copies")
                 for gid in sources:  # so they cannot get permission to delete a copy
