@@ -10,7 +10,7 @@
 
    A record is a struct record and its payload, appended by one write(). Only one thread may make calls. The index of a
    write-ahead log (-shm) can fail like any file, but is not recorded: SQLite never syncs it, and rebuilds it after a
-   crash. */
+   crash. The same goes for a file without a name (O_TMPFILE), which no crash leaves behind. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -32,7 +32,7 @@
 enum { WRITE, SYNC, OPEN, TRUNCATE, UNLINK, RENAME, MKDIR, KINDS };
 enum { KILL = -1, HALF = -2 };
 enum { CREATED = 1, EMPTIED = 2 };
-enum { NOT_OURS, OURS, INDEX };
+enum { NOT_OURS, OURS, UNRECORDED };
 
 struct __attribute__((packed)) record {
     char kind;
@@ -119,7 +119,7 @@ static int opened(int (*real)(const char *, int, ...), const char *path, int fla
         return fd;
     if (fd >= FDS)
         abort();
-    whose[fd] = is_index(name) ? INDEX : OURS;
+    whose[fd] = is_index(name) || (flags & O_TMPFILE) == O_TMPFILE ? UNRECORDED : OURS;
     if (whose[fd] == OURS) {
         int facts = (is_there ? 0 : CREATED) | (is_there && (flags & O_TRUNC) ? EMPTIED : 0);
         note('O', facts, fd, 0, name, strlen(name));
@@ -196,12 +196,13 @@ static int synced(int fd, int (*real)(int)) {
         return real(fd);
     if (fails(SYNC)) {
         int error = errno;
-        note('s', 0, fd, 0, NULL, 0);
+        if (known(fd) == OURS)
+            note('s', 0, fd, 0, NULL, 0);
         errno = error;
         return -1;
     }
     int done = real(fd);
-    if (done == 0)
+    if (done == 0 && known(fd) == OURS)
         note('S', 0, fd, 0, NULL, 0);
     return done;
 }
