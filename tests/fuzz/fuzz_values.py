@@ -74,6 +74,7 @@ class Values:
             inspect.EnumType: lambda kind, depth: one_of(random, list(kind.cls)),
             inspect.UnionType: lambda kind, depth: self._drawn(one_of(random, kind.types), depth),
             inspect.StructType: self._struct,
+            inspect.NamedTupleType: self._struct,
             inspect.VarTupleType: lambda kind, depth: tuple(self._several(kind, depth)),
             inspect.ListType: self._several,
             inspect.TupleType: lambda kind, depth: tuple([self._drawn(item, depth) for item in kind.item_types]),
