@@ -87,10 +87,12 @@ async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple
     newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
     group_changes.check_leave(newest, gids)
     if newest.groups and newest.groups.keys() <= set(gids):
-        write_error("warning: no group remains, so no key can be read or written until one joins")
-        may_ask = sys.stdin.isatty() and not options.as_json
-        if not (yes or (may_ask and ask_for("leave", "to remove the last group"))):
-            raise CommandRefused("nothing was changed; --yes skips this check")
+        text = "without a group, no key can be read or written until one joins"
+        if not yes and (options.as_json or not sys.stdin.isatty()):
+            raise CommandRefused(f"{text}; nothing was changed; --yes skips this check")
+        write_error(f"warning: {text}")
+        if not (yes or ask_for("leave", "to remove the last group")):
+            raise CommandRefused("nothing was changed; --yes skips this prompt")
     await _warn_of_outages(clients, newest, leave_command(gids))
     after = await clients.admin.leave(list(gids), timeout=options.timeout_seconds)
     unknown = [str(gid) for gid in dict.fromkeys(gids) if gid not in newest.groups]
