@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from tests.crash_points.crash_boot import GID, EmptyNetwork
 from tests.crash_points.crash_recording import Recorder
 from tests.crash_points.crash_workloads import MarkedDirectory, NoProgress
+from twisted_kv._version import __version__
 from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.raft.messages import (
     MESSAGES,
@@ -29,8 +30,9 @@ from twisted_kv.replica.log.pending import LeadershipLost
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.reconciler import Tasks
-from twisted_kv.state_machine.commands import GROUP_COMMANDS
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.disk_executor import DirectDisk
 from twisted_kv.transport.protocol import (
@@ -158,9 +160,15 @@ class MemberDriver:
         for command in commands:
             self._repeat_until_settled([codec.encode(command)], self._submit_to_log)
 
-    def _submit_to_log(self, body: bytes) -> Deferred[Any]:
-        assert self.member.replica is not None
-        return self.member.replica.submit(body).addErrback(self._on_submit_error)
+    def raise_level(self) -> None:
+        """Do the work of the member's LevelRaiser, whose command would be missing from the markers."""
+        body = GROUP_COMMANDS.encode(RaiseLevel(FEATURE_LEVEL, __version__))
+        self._repeat_until_settled([body], partial(self._submit_to_log, is_raise=True))
+
+    def _submit_to_log(self, body: bytes, is_raise: bool = False) -> Deferred[Any]:
+        replica = self.member.replica
+        assert replica is not None
+        return (replica.submit_raise if is_raise else replica.submit)(body).addErrback(self._on_submit_error)
 
     def _on_submit_error(self, failure: Any) -> Unsettled:
         if failure.check(LeadershipLost) is None:

@@ -7,6 +7,7 @@ at least the answered ones, at most the submitted ones.
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+from unittest.mock import patch
 
 from twisted.internet.defer import Deferred, succeed
 
@@ -26,6 +27,7 @@ from twisted_kv.consensus.raft.messages import (
     VoteRequest,
 )
 from twisted_kv.consensus.types import Entry
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
 from twisted_kv.state_machine.configuration import Configuration, empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
@@ -42,6 +44,7 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
     Readdress,
 )
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
@@ -57,7 +60,6 @@ from twisted_kv.transport.protocol import (
     PEER_HELLO,
     PEER_ROWS,
     PEER_STEP,
-    SHARD_DROP,
 )
 
 _LOG_BYTES_MAX: Final = 3_000
@@ -130,12 +132,12 @@ def group_migration(driver: MemberDriver) -> None:
         cursor = Cursor(("key", run.last), number == 2, 0)
         driver.submit(Install(2, 2, number, (run,), cursor, number == 2, number == 2, 100))
     driver.submit(Freeze(1, 1))
-    driver.request(SHARD_DROP, Drop(1, 1))
+    driver.submit(Drop(1, 1))
     client.write(client.operation("p", _keys_of((0,), 1)[0], "still here"))
     driver.submit(Configure("C", third, True))
-    driver.request(SHARD_DROP, Drop(0, 1))
+    driver.submit(Drop(0, 1))
     driver.submit(Freeze(0, 1))
-    driver.request(SHARD_DROP, Drop(0, 1))
+    driver.submit(Drop(0, 1))
 
 
 def _keys_of(shards: Sequence[int], count: int) -> list[str]:
@@ -224,7 +226,7 @@ class Leader(EmptyNetwork):
         sender = message.sender
         self.received.clear()
         incarnation = dict(self._voters)[sender]
-        step = PeerStep(GID, sender, 0, incarnation, 1, MESSAGES.encode((message,)))
+        step = PeerStep(GID, sender, 0, incarnation, 1, MESSAGES.encode((message,)), FEATURE_LEVEL)
         driver.member.handlers[PEER_STEP](STEP.encode(step))
         driver.wait_until(lambda: bool(self.received))
         return self.received[-1]
@@ -302,9 +304,11 @@ def _single_member_process(
     script: Callable[[MemberDriver], None], kind: str, log_bytes_max: int = -1
 ) -> Callable[[Recorder, str], None]:
     def process(recorder: Recorder, path: str) -> None:
-        driver = MemberDriver(recorder, path, kind, log_bytes_max)
-        script(driver)
-        driver.close()
+        with patch.object(LevelRaiser, "start"):
+            driver = MemberDriver(recorder, path, kind, log_bytes_max)
+            driver.raise_level()
+            script(driver)
+            driver.close()
 
     return process
 
