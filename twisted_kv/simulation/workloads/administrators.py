@@ -110,6 +110,7 @@ class RecordingLeaderClient:
         self._leader = seeker
         self.close = seeker.close
         self.find_cluster = seeker.find_cluster
+        self.sleep = seeker.sleep
         self.sent_ids: dict[ChangeId, None] = {}
 
     async def call(self, verb: str, body: bytes, deadline: float, is_write: bool) -> tuple[Any, bool]:
