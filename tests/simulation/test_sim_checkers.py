@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 
+from tests.scenarios.bank_cluster import STEPWISE
 from tests.scenarios.joining_groups import JoiningGroups
 from tests.simulation.core_harness import observed_core, observed_machine
 from tests.simulation.seeded_errors import SEEDED_ERRORS
@@ -505,7 +506,7 @@ def keep_open_transactions(monkeypatch):
     """A rescued shard resumes a transaction that the abandoned group has committed."""
     monkeypatch.setattr(stale_copies, "_without_retries", lambda run: [run])
     with TemporaryDirectory() as path:
-        store = JoiningGroups(path, [100, 101, 102], shards=6, members=1)
+        store = JoiningGroups(path, [100, 101, 102], shards=6, members=1, knobs=knobs_with(**STEPWISE))
         shards = store.join(100, 101, 102).shards
         steps = [Increment(store.key(shards.index(gid))) for gid in (100, 101)]
         store.partition(100, 101)
