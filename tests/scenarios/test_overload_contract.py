@@ -1,6 +1,5 @@
 """The overload contract (docs/internals/overload.md), over a grid of latencies, timeouts, caller counts and speeds."""
 
-from collections import Counter
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import count, product
@@ -16,6 +15,8 @@ from twisted_kv.errors import KVError
 CLERKS = 4
 PEAK_CALLERS = (1, 4, 8)
 """One of these keeps a key busy without overloading it."""
+SAMPLE = 40
+"""If the Clerks have equal chances, one of them gets none of this many successes in one of 25,000 runs."""
 
 
 def transfer(bank, clerk, number, timeout):
@@ -43,11 +44,13 @@ class Run:
     """What the callers have seen.
 
     Attributes:
-        successes: the number of each Clerk → its successful calls after the first timeout period.
+        successes: the number of successful calls in the measured period, which begins after the first timeout.
+        served: the Clerk of each successful call since that period began.
         bystanders: the name of each other kind of call → its durations, or infinity for a failure.
     """
 
-    successes: Counter = field(default_factory=Counter)
+    successes: int = 0
+    served: list = field(default_factory=list)
     errors: list = field(default_factory=list)
     longest: float = 0.0
     bystanders: dict = field(default_factory=dict)
@@ -66,9 +69,12 @@ def run_callers(workload, members, latency, timeout, callers):
         cluster.network(delay=(latency, 1.1 * latency))
         warm, end = cluster.now + 1.5 * timeout, cluster.now + 4.5 * timeout
 
+        def needs_larger_sample():
+            return callers not in PEAK_CALLERS and len({*run.served}) < CLERKS and len(run.served) < SAMPLE
+
         async def repeat(index):
             await cluster.sleep(timeout * index / callers)
-            while (began := cluster.now) < end:
+            while (began := cluster.now) < end or needs_larger_sample():
                 pause = 0
                 try:
                     await workload(bank, clerks[index % CLERKS], next(numbers), timeout)
@@ -77,7 +83,9 @@ def run_callers(workload, members, latency, timeout, callers):
                     pause = getattr(error, "retry_after", 0)
                 else:
                     next(added)
-                    run.successes[index % CLERKS] += warm <= cluster.now < end
+                    run.successes += warm <= cluster.now < end
+                    if cluster.now >= warm:
+                        run.served.append(index % CLERKS)
                 run.longest = max(run.longest, cluster.now - began)
                 if pause:
                     await cluster.sleep(pause)
@@ -95,7 +103,7 @@ def run_callers(workload, members, latency, timeout, callers):
             "other key": lambda: other.put(bank.key_in(101, "quiet"), "", timeout=timeout),
         }
         loops = [*map(repeat, range(callers)), *[watch(*each) for each in others.items()]]
-        cluster.run(gatherResults([cluster.start(each) for each in loops]), 10 * timeout)
+        cluster.run(gatherResults([cluster.start(each) for each in loops]), 15 * timeout)
         run.unaccounted = bank.balances()[1] - next(added)
     return run
 
@@ -113,14 +121,14 @@ def grid():
 
 @pytest.mark.parametrize(("workload", "members", "latency", "timeout", "callers"), [*grid()])
 def test_an_overloaded_key_keeps_the_contract(workload, members, latency, timeout, callers):
-    peak = max(run_callers(workload, members, latency, timeout, few).successes.total() for few in PEAK_CALLERS)
+    peak = max(run_callers(workload, members, latency, timeout, few).successes for few in PEAK_CALLERS)
     run = run_callers(workload, members, latency, timeout, callers)
 
     assert [str(error) for error in run.errors if not error.definite] == [], "errors are definite"
     assert run.unaccounted == 0, "a failed call has no effect"
     assert run.longest <= timeout + 1e-6, "a call ends within its timeout"
-    assert run.successes.total() >= 0.8 * peak > 0, "excess callers cost little throughput"
-    assert min(run.successes[number] for number in range(CLERKS)) > 0, "no Clerk starves"
+    assert run.successes >= 0.8 * peak > 0, "excess callers cost little throughput"
+    assert len({*run.served}) == CLERKS, "no Clerk starves"
     assert max(run.bystanders["read"] + run.bystanders["write"]) < timeout, "plain calls on the key do not starve"
     assert max(run.bystanders["other key"]) < 5 * latency + 0.05, "other keys are not delayed"
 
