@@ -38,6 +38,9 @@ def test_a_group_runs_if_it_asks_again() -> None:
     assert reports.is_running("x") is False, "a second caller has waited as long"
     clock.advance(1)
     asked(reports, 100, 5)
+    assert reports.is_running("x") is None, "it came back after the last question, and may have been stopped again"
+    clock.advance(REPORT_SECONDS + 1)
+    asked(reports, 100, 5)
     assert reports.is_running("x") is True
     assert reports.is_running("x") is None, "the group may have been stopped since"
 

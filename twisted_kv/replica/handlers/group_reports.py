@@ -87,7 +87,7 @@ class GroupReports:
         """Return whether this group has a leader, and therefore a majority, or None if it is too early to tell."""
         now, asked = self._seconds(), self._asked.get(identity, -1.0)
         since = self._awaited.setdefault(identity, now)
-        if now > since + 2 * LOST_SECONDS:  # the time is left over from an earlier question
+        if now > since + 2 * LOST_SECONDS or asked > since + LOST_SECONDS:  # left over from an earlier question
             since = self._awaited[identity] = now
         # A request is counted when it is answered, which can be seconds after its sender has died.
         if asked > since + REPORT_SECONDS:
