@@ -242,6 +242,11 @@ async def test_only_one_of_two_recoveries_of_the_controllers_runs(tmp_path):
     async with ProcessHarness(tmp_path, controllers=3, members=1) as harness:
         await harness.join(100)
         first, second, _ = harness.cluster.controllers
+
+        async def have_the_configuration():  # two controllers can acknowledge it without the third
+            return [(await harness.status(each))["configurations"] for each in (first, second)] == [1, 1]
+
+        await harness.wait_until(have_the_configuration)
         for child, stopped in ((first, harness.cluster.controllers), (second, [first])):
             await harness.kill(*stopped)
             await run_command(harness, "recover", str(tmp_path / child.name), "--yes")
