@@ -40,6 +40,7 @@ def during_commit(cluster, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pop", POPS)
+@pytest.mark.pure
 def test_a_client_leaves_during_its_pop(server, client, during_commit, pop):
     (fill, read), worker = POPS[pop], server.connect(1)
     before = client.ask_all(fill, "EXPIRE k 100", read)[-1]
@@ -51,6 +52,7 @@ def test_a_client_leaves_during_its_pop(server, client, during_commit, pop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["readConnectionLost", "cut"])
+@pytest.mark.pure
 def test_the_next_waiter_gets_the_member_of_one_that_leaves(server, client, during_commit, end):
     first, second = server.connect(1), server.connect(1)
     for worker in (first, second):
@@ -62,6 +64,7 @@ def test_the_next_waiter_gets_the_member_of_one_that_leaves(server, client, duri
     assert (second.received(2), first.received(), client.ask("LLEN k")) == ([[b"k", b"a"]], [], 0)
 
 
+@pytest.mark.pure
 def test_a_delivered_pop_stays_popped(server, client, during_commit):
     worker = server.connect(1)
     client.ask("RPUSH k a b c")
@@ -72,6 +75,7 @@ def test_a_delivered_pop_stays_popped(server, client, during_commit):
     assert client.ask("LRANGE k 0 -1") == [b"c"]
 
 
+@pytest.mark.pure
 def test_a_reply_that_the_client_rejects_is_not_delivered(server, client, during_commit, monkeypatch):
     monkeypatch.setattr("twisted_kv.listeners.redis.connection._is_reset", lambda _: True)
     worker = server.connect(1)
@@ -96,6 +100,7 @@ def test_a_closed_socket_rejects_a_reply():
             assert errors.poll(120_000) and _is_reset(Transport)
 
 
+@pytest.mark.pure
 def test_a_stopping_listener_first_puts_the_member_back(cluster, server, client, during_commit):
     worker, drained = server.connect(1), []
     client.ask("RPUSH k a")
