@@ -84,11 +84,12 @@ class ModelHistory:
         """Require only these ranges from now on. A complete history stays complete if they are too many."""
         if self.recorded is None and (len(ranges) > EXACT_RANGES_MAX or ("", None) in ranges):
             return
-        self.recorded = [
+        intersections = [
             (max(start, low), high if end is None else end if high is None else min(end, high), since)
             for start, end, since in ([("", None, 0)] if self.recorded is None else self.recorded)
             for low, high in ranges
         ]
+        self.recorded = [*dict.fromkeys(intersections)]  # duplicates would multiply with each call
 
     def must_have(self, revision: int, ranges: Sequence[KeyRange]) -> bool:
         """Return whether a group is still required to retain the changes to these ranges from this revision on."""
