@@ -101,7 +101,8 @@ def release(work: Path, target: Path, advisories: Sequence[str]) -> None:
     with step("sdist and wheel hold what they should, and agree on the version"):
         check_sdist(sdist, told("git", "-C", ROOT, "ls-files").splitlines(), version)
         check_wheel(wheel, version)
-        run(sys.executable, "-m", "check_wheel_contents", "--toplevel", "twisted_kv,twisted", wheel)
+        # W004 rejects module names that begin with a digit, as those of Django's migrations do.
+        run(sys.executable, "-m", "check_wheel_contents", "--ignore=W004", "--toplevel=twisted_kv,twisted", wheel)
         run(sys.executable, "-m", "twine", "check", "--strict", sdist, wheel)
     with step("installed in an empty environment, it keeps a value"):
         lock = ("--require-hashes", "--requirement", ROOT / "requirements" / "runtime.lock")
