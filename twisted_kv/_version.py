@@ -4,7 +4,7 @@ from functools import cache
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.6.0.dev0"
+__version__ = "0.6.0"
 
 if TYPE_CHECKING:
     from mypy_extensions import mypyc_attr as mypyc_attr

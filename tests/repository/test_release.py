@@ -36,6 +36,7 @@ FORMATS = {
     "0.5.0.dev1": {"feature level": 5, "data": 3, "log": 2, "backup": 2, "messages": 1, "moves": 6},
     "0.5.0": {"feature level": 5, "data": 3, "log": 2, "backup": 2, "messages": 1, "moves": 6},
     "0.6.0.dev0": {"feature level": 6, "data": 3, "log": 2, "backup": 2, "messages": 1, "moves": 6},
+    "0.6.0": {"feature level": 6, "data": 3, "log": 2, "backup": 2, "messages": 1, "moves": 6},
 }
 """What each version writes. Add a row for a new version, and never change one."""
 

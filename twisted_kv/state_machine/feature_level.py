@@ -9,7 +9,7 @@ A version serves requests only from LEVEL_MIN on. The leader of a group below it
 (replica/tasks/level_raiser), so only the code that applies log entries deals with lower levels (state_machine/replay).
 
 New features join the highest level until it is released, and then start the next one. Level 5 is that of version 0.5.0.
-Level 6 is in no release yet.
+Level 6 is that of version 0.6.0.
 """
 
 from collections.abc import Callable, Iterator

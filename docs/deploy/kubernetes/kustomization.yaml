@@ -7,4 +7,4 @@ resources:
 images:
   - name: twisted-kv
     newName: twisted-kv
-    newTag: 0.6.0.dev0
+    newTag: 0.6.0
