@@ -84,7 +84,7 @@ def run_callers(workload, members, latency, timeout, callers):
                 else:
                     next(added)
                     run.successes += warm <= cluster.now < end
-                    if cluster.now >= warm:
+                    if warm <= cluster.now and (cluster.now < end or len(run.served) < SAMPLE):
                         run.served.append(index % CLERKS)
                 run.longest = max(run.longest, cluster.now - began)
                 if pause:
