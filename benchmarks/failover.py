@@ -9,6 +9,7 @@ signal is reported too, because a later second election counts as well.
 import signal
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
@@ -229,7 +230,7 @@ class Run:
         for _ in range(plan.times):
             time.sleep(max(0.0, due - time.monotonic()))
             due += plan.period_seconds
-            server = peer.leader() if plan.role == "leader" else peer.follower()
+            server = _find(peer.leader if plan.role == "leader" else peer.follower, due)
             if time.monotonic() > ends - plan.down_seconds:  # a signal after the load would count as no outage
                 raise Failed("the servers need longer than a period to come back: use a longer --period")
             children.signal(server, plan.signum)
@@ -259,6 +260,15 @@ class Run:
             return Outcome.from_line(lines[-1])
         except ValueError as error:
             raise Failed(str(error)) from None
+
+
+def _find(server: Callable[[], str], deadline: float) -> str:
+    """Return the name of a server. A busy one may not report its role in time, so ask again until the deadline."""
+    while time.monotonic() < deadline:
+        with suppress(Failed):
+            return server()
+        time.sleep(0.1)
+    return server()
 
 
 def table(peers: Sequence[Replicated], record: Record) -> Table:

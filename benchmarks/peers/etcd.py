@@ -73,10 +73,10 @@ class Etcd(Replicated):
         return commands
 
     def leader(self) -> str:
+        """Return the member whose metrics show that it leads. Unlike its status, they need no user."""
         for node, endpoint in enumerate(self.endpoints(), 1):
-            with suppress(OSError):
-                status = self._post(endpoint, "maintenance/status")
-                if status["header"]["member_id"] == status.get("leader"):
+            with suppress(OSError), urlopen(f"{endpoint}/metrics", timeout=POLL_SECONDS, context=self._trusted) as page:
+                if b"etcd_server_is_leader 1\n" in page:
                     return f"etcd-{node}"
         raise Failed("no member leads")
 
