@@ -57,7 +57,7 @@ FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 3 --times 3"
 WITH_USERS: Final = "the clients use authentication"
 PROGRAMS: Final = (
     Program("throughput", f"{COMPARISON} --clients 1,64 --peers {','.join(SECURED | PLAIN)}", f"{SHORT} --keys 100"),
-    Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS),
+    Program("one-thread", "one-thread --rounds 15 --seconds 0.4", TINY_TURNS),
     Program("data-calls", f"{COMPARISON} --data-calls --peers ours,etcd", SHORT),
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
     Program(
@@ -66,17 +66,23 @@ PROGRAMS: Final = (
         f"{TINY_TURNS} --workers 2",
         security="only the hosts use TLS",
     ),
-    Program("bulk", "bulk --rounds 3", "--rounds 1 --keys 1000 --pause 0", 2, "the etcd members run without TLS"),
-    Program("failover", f"{FAILOVER} --period 10", "--rounds 1 --times 1", security=WITH_USERS),
-    Program("silence", f"{FAILOVER} --period 12 --signal STOP", "--rounds 1 --times 1", security=WITH_USERS),
+    Program(
+        "bulk",
+        "bulk --rounds 3 --keys 200000",
+        "--rounds 1 --keys 1000 --pause 0",
+        2,
+        "the etcd members run without TLS",
+    ),
+    Program("failover", f"{FAILOVER} --period 15", "--rounds 1 --times 1", security=WITH_USERS),
+    Program("silence", f"{FAILOVER} --period 15 --signal STOP", "--rounds 1 --times 1", security=WITH_USERS),
     Program(
         "fleet",
-        "fleet --rounds 3 --scenarios kill,freeze,restart,burst",
+        "fleet --rounds 3 --scenarios kill,freeze,restart,burst --running 40 --retrying 100",
         "--rounds 1 --scenarios kill --running 2 --seconds 1",
     ),
     Program(
         "groups",
-        "groups --groups 1,2,4 --rounds 3 --warmup 2 --seconds 5",
+        "groups --groups 1,2,4 --rounds 3 --share 0.12 --warmup 2 --seconds 5",
         "--groups 1 --rounds 1 --warmup 0 --seconds 1",
     ),
     Program("many-keys", "many-keys --keys 1000000 --rounds 3", "--rounds 1 --keys 1000"),
