@@ -85,7 +85,7 @@ PROGRAMS: Final = (
         "groups --groups 1,2,4 --rounds 3 --share 0.12 --warmup 2 --seconds 5",
         "--groups 1 --rounds 1 --warmup 0 --seconds 1",
     ),
-    Program("many-keys", "many-keys --keys 1000000 --rounds 3", "--rounds 1 --keys 1000"),
+    Program("many-keys", "many-keys --keys 250000 --rounds 3", "--rounds 1 --keys 1000"),
     Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99"),
     Program("celery", "celery-tasks --rounds 4 --seconds 1.5", TINY_TURNS),
     Program("dramatiq", "dramatiq-tasks --rounds 4 --seconds 2", TINY_TURNS),
