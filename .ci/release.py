@@ -101,7 +101,7 @@ def release(work: Path, target: Path, advisories: Sequence[str]) -> None:
     with step("sdist and wheel hold what they should, and agree on the version"):
         check_sdist(sdist, told("git", "-C", ROOT, "ls-files").splitlines(), version)
         check_wheel(wheel, version)
-        # W004 rejects module names that begin with a digit, as those of Django's migrations do.
+        # W004 rejects module names that begin with a digit, such as Django's migrations.
         run(sys.executable, "-m", "check_wheel_contents", "--ignore=W004", "--toplevel=twisted_kv,twisted", wheel)
         run(sys.executable, "-m", "twine", "check", "--strict", sdist, wheel)
     with step("installed in an empty environment, it keeps a value"):

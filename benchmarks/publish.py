@@ -57,7 +57,7 @@ FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 3 --times 3"
 WITH_USERS: Final = "the clients use authentication"
 PROGRAMS: Final = (
     Program("throughput", f"{COMPARISON} --clients 1,64 --peers {','.join(SECURED | PLAIN)}", f"{SHORT} --keys 100"),
-    Program("one-thread", "one-thread --rounds 15 --seconds 0.4", TINY_TURNS),
+    Program("one-thread", "one-thread --rounds 9 --seconds 0.4", TINY_TURNS),
     Program("data-calls", f"{COMPARISON} --data-calls --peers ours,etcd", SHORT),
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
     Program(
